@@ -29,28 +29,31 @@ const PROGRAMMED: &str = "{.status.conditions[?(@.type=='Programmed')].status}";
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn many_domains_are_accepted_and_taken_by_every_edge_and_refused_again_when_they_go() {
-    crate::in_namespace("many", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let open = json!({
-            "allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "networks": ["10.0.0.0/8"],
-        });
-        relay.change("relaycluster", &json!({"access": open}))?;
-        cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: many}\n")?;
-        one_by_one(&relay)?;
-        at_once(&relay, size(100, 1000))?;
-        let gone = Instant::now();
-        cluster.kubectl(&["delete", "namespace", "many"])?;
-        for pod in relay.pods("edgepool")? {
-            relay.until("no edge takes mail to them", SOON, || {
-                let edge = relay.edge_at(&pod)?;
-                let answer = smtp::recipient(edge, "a@origin.test", "anybody@d0.many.test")?;
-                ensure!(answer.starts_with("550"), "{pod}: {answer}");
-                Ok(())
-            })?;
-        }
-        eprintln!("all refused again {:?} later", gone.elapsed());
-        Ok(())
+    crate::in_namespace("many", |cluster| come_and_go(&Relay::ready(cluster)?));
+}
+
+/// Declares many domains, prints what that cost, and deletes them.
+pub fn come_and_go(relay: &Relay<'_>) -> Result<()> {
+    let cluster = relay.cluster;
+    let open = json!({
+        "allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "networks": ["10.0.0.0/8"],
     });
+    relay.change("relaycluster", &json!({"access": open}))?;
+    cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: many}\n")?;
+    one_by_one(relay)?;
+    at_once(relay, size(100, 1000))?;
+    let gone = Instant::now();
+    cluster.kubectl(&["delete", "namespace", "many"])?;
+    for pod in relay.pods("edgepool")? {
+        relay.until("no edge takes mail to them", SOON, || {
+            let edge = relay.edge_at(&pod)?;
+            let answer = smtp::recipient(edge, "a@origin.test", "anybody@d0.many.test")?;
+            ensure!(answer.starts_with("550"), "{pod}: {answer}");
+            Ok(())
+        })?;
+    }
+    eprintln!("all refused again {:?} later", gone.elapsed());
+    Ok(())
 }
 
 /// `more` stands in its spec.

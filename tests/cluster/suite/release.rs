@@ -1,7 +1,7 @@
 //! A relay of the first release is upgraded under load by the manual's commands, taken back while the format is held, and upgraded for good.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -60,7 +60,9 @@ fn follow_until(relay: &Relay<'_>, step: Step, words: &str) -> Result<()> {
     })
 }
 
-fn install_first_release(relay: &Relay<'_>, release: &Path) -> Result<()> {
+fn install_first_release(relay: &Relay<'_>) -> Result<()> {
+    let script = checkout().join("tests/first-release-image");
+    let release = PathBuf::from(run(&mut Command::new(script))?.trim());
     let kinds = relay.kubectl(&["get", "customresourcedefinitions", "-o", "name"])?;
     ensure!(
         !kinds.contains("postroad.dev"),
@@ -92,10 +94,8 @@ fn defer_the_first_once() -> Judge {
 #[ignore = "needs a new cluster of tests/cluster/up, and builds the first release once"]
 fn the_first_release_is_upgraded_under_load_and_taken_back_while_the_format_is_held() {
     crate::explained(MAIL, |cluster| {
-        let script = checkout().join("tests/first-release-image");
-        let release = PathBuf::from(run(&mut Command::new(script))?.trim());
         let relay = Relay { cluster };
-        install_first_release(&relay, &release)?;
+        install_first_release(&relay)?;
         let traffic = Traffic::judged(&relay, "release", defer_the_first_once())?;
         let members = relay.pods("queuepool")?;
         let change = |step: Step, image: &str, domain: &str| -> Result<()> {
@@ -147,4 +147,15 @@ fn new_operator_leads(relay: &Relay<'_>) -> Result<()> {
     let image = field(&format!("pod/{pod}"), "{.spec.containers[0].image}")?;
     ensure!(image == IMAGE, "{pod} runs {image}");
     Ok(())
+}
+
+/// Gives the figures with which those of `domains::` are compared.
+#[test]
+#[ignore = "needs a new cluster of tests/cluster/up, and builds the first release once"]
+fn the_first_release_takes_many_domains() {
+    crate::explained(MAIL, |cluster| {
+        let relay = Relay { cluster };
+        install_first_release(&relay)?;
+        crate::domains::come_and_go(&relay)
+    });
 }
