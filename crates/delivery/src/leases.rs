@@ -9,14 +9,19 @@ use futures::StreamExt;
 use lease::ItemId;
 use lease::{Effect, Leases};
 use proto::client::LeaseStream;
-use proto::{TopologyView, v1};
+use proto::{QueueClient, TopologyView, v1};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::attempt::Work;
 use crate::clock::now;
-use crate::node::Node;
+use crate::dispatch::Dispatcher;
+use crate::dkim::Signatures;
+use crate::follow::Changes;
+use crate::intake::Intake;
+use crate::limits::Limits;
 use crate::notice::LeaseNotice;
+use crate::outcomes::Outcomes;
 
 /// Events taken from a stream at once.
 const EVENTS_BATCH: usize = 64;
@@ -45,9 +50,21 @@ struct Link {
     reader: CancellationToken,
 }
 
+/// The parts of the node that this task uses.
+pub(crate) struct Parts {
+    pub(crate) queue: QueueClient,
+    pub(crate) leaving: CancellationToken,
+    pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) limits: Arc<Limits>,
+    pub(crate) signatures: Arc<Signatures>,
+    pub(crate) intake: Arc<Intake>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) changes: Arc<Changes>,
+}
+
 /// The task's state.
 struct Driver {
-    node: Arc<Node>,
+    parts: Parts,
     leases: Leases,
     hello: v1::LeaseHello,
     links: HashMap<String, Link>,
@@ -60,7 +77,7 @@ struct Driver {
 
 /// Runs until `over`.
 pub(crate) async fn run(
-    node: Arc<Node>,
+    parts: Parts,
     leases: Leases,
     hello: v1::LeaseHello,
     mut notices: mpsc::UnboundedReceiver<LeaseNotice>,
@@ -68,10 +85,10 @@ pub(crate) async fn run(
     over: CancellationToken,
 ) {
     let (heard, mut hearing) = mpsc::channel(BATCHES_WAITING_MAX);
-    let mut topology = node.queue.topology();
+    let mut topology = parts.queue.topology();
     let (links, connecting) = (HashMap::new(), HashSet::new());
     let mut driver = Driver {
-        node,
+        parts,
         leases,
         hello,
         links,
@@ -88,24 +105,21 @@ pub(crate) async fn run(
         let mut out = Vec::new();
         tokio::select! {
             () = over.cancelled() => return,
-            () = driver.node.leaving.cancelled(), if !driver.leases.is_leaving() => driver.leases.leave(),
+            () = driver.parts.leaving.cancelled(), if !driver.leases.is_leaving() => driver.leases.leave(),
             Ok(()) = topology.changed() => {
                 let view = topology.borrow_and_update().clone();
                 driver.topology(&view);
             }
             Some(heard) = hearing.recv() => driver.hear(heard, &mut out),
             Some(notice) = notices.recv() => driver.listen(notice),
-            () = driver.node.credit.notified() => {}
-            _ = tick.tick() => {
-                driver.node.tidy(now());
-                driver.connect();
-            }
+            () = driver.parts.outcomes.credit.notified() => {}
+            _ = tick.tick() => driver.connect(),
         }
         driver
             .leases
-            .tick(&mut driver.node.outcomes.leased(), now(), &mut out);
+            .tick(&mut driver.parts.outcomes.leased(), now(), &mut out);
         let nodes = driver.leases.delivery_nodes();
-        driver.node.limits.set_nodes(nodes);
+        driver.parts.limits.set_nodes(nodes);
         driver.carry_out(out);
         driver.hint();
         let is_ready = driver.leases.ready();
@@ -115,7 +129,8 @@ pub(crate) async fn run(
 
 impl Driver {
     fn topology(&mut self, view: &TopologyView) {
-        self.node
+        self.parts
+            .dispatcher
             .shards
             .store(view.shards().max(1), Ordering::Relaxed);
         let leader = |shard| (shard, view.known_leader(shard).map(str::to_string));
@@ -130,8 +145,11 @@ impl Driver {
             if self.links.contains_key(address) || !self.connecting.insert(address.clone()) {
                 continue;
             }
-            let (queue, heard, address) =
-                (self.node.queue.clone(), self.heard.clone(), address.clone());
+            let (queue, heard, address) = (
+                self.parts.queue.clone(),
+                self.heard.clone(),
+                address.clone(),
+            );
             let (hello, over) = (self.hello.clone(), self.over.clone());
             tokio::spawn(over.run_until_cancelled_owned(async move {
                 let up = match queue.lease(&address, hello).await {
@@ -154,7 +172,7 @@ impl Driver {
                 self.connecting.remove(&address);
                 let serial = self
                     .leases
-                    .link_up(&address, &mut self.node.outcomes.leased());
+                    .link_up(&address, &mut self.parts.outcomes.leased());
                 let reader = self.over.child_token();
                 let read = read(address.clone(), serial, stream, self.heard.clone());
                 tokio::spawn(reader.clone().run_until_cancelled_owned(read));
@@ -176,8 +194,7 @@ impl Driver {
                 {
                     return;
                 }
-                let node = self.node.clone();
-                let mut leased = node.outcomes.leased();
+                let mut leased = self.parts.outcomes.leased();
                 for event in events {
                     self.leases.event(serial, event, &mut leased, now(), out);
                 }
@@ -218,8 +235,8 @@ impl Driver {
                 Effect::Send(address, what) => self.send(&address, what),
                 Effect::Work(shard, handout) => {
                     if let Some(item) = ItemId::from_wire(handout.item.as_ref()) {
-                        let signature = self.node.signatures.of(item.message, &handout);
-                        self.node.enqueue(Work {
+                        let signature = self.parts.signatures.of(item.message, &handout);
+                        self.parts.intake.enqueue(Work {
                             item,
                             shard,
                             handout,
@@ -231,18 +248,18 @@ impl Driver {
                         });
                     }
                 }
-                Effect::Recalled(request) => self.node.outcomes.send_results(request),
+                Effect::Recalled(request) => self.parts.outcomes.send_results(request),
                 Effect::TryNow(destinations) => self.try_now(&destinations),
                 Effect::Forgotten(item) => {
-                    self.node.outcomes.leased().drop_item(item);
-                    self.node.outcomes.forget(item);
+                    self.parts.outcomes.leased().drop_item(item);
+                    self.parts.outcomes.forget(item);
                 }
                 Effect::Release {
                     shard,
                     item,
                     token,
                     session,
-                } => self.node.outcomes.release(shard, item, token, session),
+                } => self.parts.outcomes.release(shard, item, token, session),
             }
         }
     }
@@ -250,7 +267,7 @@ impl Driver {
     /// Ends the pauses after failed connections. Of one that a host asked for the queue hears again.
     fn try_now(&mut self, destinations: &[String]) {
         for destination in destinations {
-            match self.node.try_now(destination) {
+            match self.parts.changes.try_now(destination) {
                 Some(left) => self.leases.busy(destination, left, now()),
                 None => self.leases.free(destination),
             }
@@ -263,7 +280,7 @@ impl Driver {
         for (shard, item) in items {
             shards.entry(shard).or_default().push(item.to_wire());
         }
-        let view = self.node.queue.view();
+        let view = self.parts.queue.view();
         for (shard, items) in shards {
             let Some(address) = view.known_leader(shard) else {
                 continue;

@@ -6,9 +6,10 @@
 //! not answer, before the queue gives its items to another node.
 //!
 //! ```text
-//!  queue ══ Lease ══► lease ──► leased items ──► next hop's queue ──► worker (a task a connection) ══ SMTP ══► next hop
-//!    ▲                            ▲        │        │
-//!    ╚═══════ Settle ═══ settle ◄─┴────────┴────────┘──► journal
+//!  queue ══ Lease ══► leases ──► intake ──► dispatch ──► next hop's queue ──► worker (one a connection) ══ SMTP ══► next hop
+//!    ▲                              │          │                                 │
+//!    ╚══ Settle ══ settle ◄── outcomes ◄───────┴─────────────────────────────────┘
+//!                                   └──► journal
 //! ```
 
 mod as_sender;
@@ -18,25 +19,31 @@ mod clock;
 mod config;
 mod configured;
 mod connection;
+mod connections;
 mod credentials;
 mod declared;
 mod demands;
 mod describe;
+mod dispatch;
 mod dkim;
 mod family;
 mod follow;
 mod form;
 mod habits;
 mod hello;
+mod housekeeping;
 pub mod http;
+mod intake;
 mod io_error;
 mod journal;
 mod leases;
+mod lifecycle;
 mod limits;
 mod login;
 mod lookup;
 mod mutex;
 mod next_hop;
+mod next_hops;
 mod node;
 mod notice;
 mod oauth;
@@ -77,9 +84,11 @@ pub use journal::{Directory, Error as JournalError, Journal, Medium, Replay};
 pub use tls::{CaError, TlsClients};
 
 use crate::configured::Configured;
+use crate::dispatch::Dispatcher;
 use crate::dkim::Signatures;
+use crate::lifecycle::Lifecycle;
 use crate::login::Logins;
-use crate::node::Node;
+use crate::outcomes::Outcomes;
 use crate::tls::NextHopTls;
 use lease::Leases;
 
@@ -123,7 +132,6 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let tls = NextHopTls::new(config.tls_ca.as_deref())?;
-    let signatures = Signatures::new(keys);
     let (journal, replay) = Journal::open(&config.data_dir)?;
     // Without a catalog there is no route: mail for a declared server would go by MX.
     let waited = shutdown
@@ -139,51 +147,42 @@ pub async fn run(
         boot_id: place(&config.data_dir),
         state_machine: proto::client::STATE_MACHINE,
     };
-    let logins = Logins::new(credentials);
-    let configured = Configured { config, catalog };
-    let (node, receivers) = Node::new(
-        configured,
+    let mut leases = Leases::new(config.keepalive_every, lease::ITEMS_IN_HAND_MAX);
+    let configured = Arc::new(Configured { config, catalog });
+    let (lifecycle, over) = (Lifecycle::default(), CancellationToken::new());
+    let inputs = node::Inputs {
+        configured: configured.clone(),
+        lifecycle: lifecycle.clone(),
         queue,
         resolver,
         tls,
-        signatures,
-        logins,
+        signatures: Arc::new(Signatures::new(keys)),
+        logins: Arc::new(Logins::new(credentials)),
         journal,
-        worker::spawn,
-    );
-    let keepalive_every = node.configured.config.keepalive_every;
-    let mut leases = Leases::new(keepalive_every, lease::ITEMS_IN_HAND_MAX);
-    replayed(&node, &mut leases, replay);
-    let over = CancellationToken::new();
-    let settling = settle::run(node.clone(), receivers.settles);
-    tokio::spawn(over.clone().run_until_cancelled_owned(settling));
-    let leasing = leases::run(
-        node.clone(),
-        leases,
-        hello,
-        receivers.notices,
-        ready.clone(),
-        over.clone(),
-    );
-    let (informed, mut is_informed) = watch::channel(false);
-    let pacing = pacer::run(node.clone(), informed);
-    tokio::spawn(over.clone().run_until_cancelled_owned(pacing));
+    };
+    let node::Started {
+        leasing,
+        notices,
+        mut knows_pauses,
+    } = node::start(inputs, &over);
+    let (outcomes, dispatcher) = (leasing.outcomes.clone(), leasing.dispatcher.clone());
+    replayed(&outcomes, &mut leases, replay);
+    let leasing = leases::run(leasing, leases, hello, notices, ready.clone(), over.clone());
     tokio::spawn(async move {
-        let _ = tokio::time::timeout(PAUSES_AWAITED, is_informed.wait_for(|is| *is)).await;
+        let _ = tokio::time::timeout(PAUSES_AWAITED, knows_pauses.wait_for(|is| *is)).await;
         leasing.await;
     });
-    let secrets = follow::credentials(node.clone());
-    tokio::spawn(over.clone().run_until_cancelled_owned(secrets));
-    let follower = node.clone();
-    let suppressions = async move { follower.suppressions.follow().await };
-    tokio::spawn(over.clone().run_until_cancelled_owned(suppressions));
-    let routes = follow::routes(node.clone());
-    tokio::spawn(over.clone().run_until_cancelled_owned(routes));
-    tracing::info!(name = node.configured.config.name, "delivering");
+    tracing::info!(name = configured.config.name, "delivering");
     let _over = over.drop_guard();
     shutdown.cancelled().await;
     ready.send_replace(false);
-    leave(&node).await;
+    leave(
+        configured.settings().drain,
+        &lifecycle,
+        &dispatcher,
+        &outcomes,
+    )
+    .await;
     Ok(())
 }
 
@@ -199,7 +198,7 @@ fn incarnation() -> [u8; 16] {
 }
 
 /// Takes up what an earlier process left in the journal.
-fn replayed(node: &Node, leases: &mut Leases, replay: Replay) {
+fn replayed(outcomes: &Outcomes, leases: &mut Leases, replay: Replay) {
     if !(replay.got.is_empty() && replay.past_dot.is_empty()) {
         tracing::info!(
             results = replay.got.len(),
@@ -208,41 +207,45 @@ fn replayed(node: &Node, leases: &mut Leases, replay: Replay) {
         );
     }
     let (got, past_dot) = (replay.got, replay.past_dot);
-    let mut leased = node.outcomes.leased();
+    let mut leased = outcomes.leased();
     let first = lease::outcomes::take_up(&mut leased, leases, got, past_dot);
     drop(leased);
     for request in first {
-        node.outcomes.send_first(request);
+        outcomes.send_first(request);
     }
 }
 
 /// Stops taking, finishes what is begun, hands back the rest. What is past its final dot is never handed back: another node
 /// would send it again at once.
-async fn leave(node: &Arc<Node>) {
-    let drain = node.configured.settings().drain;
+async fn leave(
+    drain: Duration,
+    lifecycle: &Lifecycle,
+    dispatcher: &Dispatcher,
+    outcomes: &Outcomes,
+) {
     tracing::info!(
-        in_hand = node.outcomes.leased().len(),
+        in_hand = outcomes.leased().len(),
         ?drain,
         "leaving: no new work; what is in a transaction is finished"
     );
-    node.leaving.cancel();
-    node.hand_back();
-    if tokio::time::timeout(drain, empty(node)).await.is_err() {
+    lifecycle.leaving.cancel();
+    dispatcher.hand_back();
+    if tokio::time::timeout(drain, empty(outcomes)).await.is_err() {
         tracing::warn!(
-            in_hand = node.outcomes.leased().len(),
+            in_hand = outcomes.leased().len(),
             "the drain time is over: connections are cut, what has not passed its final dot is handed back, the rest is settled as perhaps delivered"
         );
     }
-    node.cut_off.cancel();
-    node.tasks.close();
-    node.tasks.wait().await;
-    node.outcomes.leave();
-    let _ = tokio::time::timeout(LAST_SETTLES, empty(node)).await;
+    lifecycle.cut_off.cancel();
+    lifecycle.tasks.close();
+    lifecycle.tasks.wait().await;
+    outcomes.leave();
+    let _ = tokio::time::timeout(LAST_SETTLES, empty(outcomes)).await;
 }
 
 /// Until nothing is in hand and nothing is being handed back.
-async fn empty(node: &Node) {
-    while !node.outcomes.leased().is_empty() {
+async fn empty(outcomes: &Outcomes) {
+    while !outcomes.leased().is_empty() {
         tokio::time::sleep(LEAVING_POLL).await;
     }
 }

@@ -1,18 +1,19 @@
 //! The driver of `lease::outcomes`: what is in hand, the journal, and the ways on which results leave.
 
 use std::ops::DerefMut;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use lease::outcomes::{self, Admission, Next, Stores};
-use lease::{ItemId, LeasedItems, Stop};
-use mail::AddressDetail;
+use lease::{FENCE, ItemId, LeasedItems, Stop};
 use proto::v1;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
 
-use crate::attempt::Work;
+use crate::attempt::{At, Work};
+use crate::configured::Configured;
 use crate::journal::{Error, Journal, Medium};
 use crate::mutex::lock;
-use crate::notice::LeaseNotice;
+use crate::notice::{LeaseNotice, Notices};
 use crate::outcome_log;
 use crate::route::Hop;
 
@@ -20,7 +21,11 @@ use crate::route::Hop;
 pub(crate) struct Outcomes {
     leased: Mutex<LeasedItems>,
     journal: Mutex<Journal>,
-    notices: mpsc::UnboundedSender<LeaseNotice>,
+    /// Credit worth giving became free.
+    pub(crate) credit: Notify,
+    configured: Arc<Configured>,
+    leaving: CancellationToken,
+    notices: Notices,
     settles: mpsc::UnboundedSender<v1::SettleRequest>,
 }
 
@@ -38,14 +43,19 @@ impl Stores for &Outcomes {
 
 impl Outcomes {
     pub(crate) fn new(
-        leased: LeasedItems,
         journal: Journal,
-        notices: mpsc::UnboundedSender<LeaseNotice>,
+        configured: Arc<Configured>,
+        leaving: CancellationToken,
+        notices: Notices,
         settles: mpsc::UnboundedSender<v1::SettleRequest>,
     ) -> Outcomes {
+        let leased = LeasedItems::new(configured.config.fence_after.min(FENCE));
         Outcomes {
             leased: Mutex::new(leased),
             journal: Mutex::new(journal),
+            credit: Notify::new(),
+            configured,
+            leaving,
             notices,
             settles,
         }
@@ -57,8 +67,8 @@ impl Outcomes {
     }
 
     /// Whether an item gets an attempt. If not, it has been handed back.
-    pub(crate) fn admit(&self, item: ItemId, leaving: bool) -> bool {
-        match outcomes::admit(&mut &*self, item, leaving) {
+    pub(crate) fn admit(&self, item: ItemId) -> bool {
+        match outcomes::admit(&mut &*self, item, self.leaving.is_cancelled()) {
             Admission::Admitted => true,
             Admission::HandedBack(release) => {
                 self.ask(release);
@@ -67,18 +77,22 @@ impl Outcomes {
         }
     }
 
-    /// The attempt's results are known: they go to the journal and to the queue.
-    pub(crate) fn finish(
-        &self,
-        work: Work,
-        results: Vec<v1::RecipientResult>,
-        hop: Option<&Hop>,
-        detail: AddressDetail,
-    ) {
+    /// The attempt's results are known: they go to the log, to the journal and to the queue.
+    pub(crate) fn finish(&self, work: Work, results: Vec<v1::RecipientResult>, hop: Option<&Hop>) {
         count(&results);
-        outcome_log::log(&work, &results, hop, detail);
+        outcome_log::log(&work, &results, hop, self.configured.log_addresses());
         let results = work.request(0, 0, results);
         self.ask(outcomes::finish(&mut &*self, work.item, results));
+    }
+
+    /// Defers an item that was offered to no host.
+    pub(crate) fn defer_untried(&self, work: Work, enhanced: &str, text: &str) {
+        let result = At::default().deferred(enhanced, text);
+        let results = work.all(&v1::RecipientResult {
+            never_reached: true,
+            ..result
+        });
+        self.finish(work, results, None);
     }
 
     /// Ends all attempts; the node leaves and has cut its connections.
@@ -106,7 +120,7 @@ impl Outcomes {
         match outcomes::answered(&mut &*self, asked) {
             Next::Again(request) => return Some(*request),
             Next::Over { first: true } => {
-                let _ = self.notices.send(LeaseNotice::SettledFirst(shard));
+                self.notices.send(LeaseNotice::SettledFirst(shard));
             }
             Next::Over { first: false } => {}
         }

@@ -10,13 +10,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use pacing::{Allocator, SHARE_LIFETIME};
-use proto::v1;
+use proto::{QueueClient, v1};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::clock::now;
+use crate::configured::Configured;
+use crate::connections::Connections;
+use crate::dispatch::Dispatcher;
+use crate::limits::Limits;
+use crate::lookup::Lookup;
 use crate::next_hop::NextHopQueue;
-use crate::node::Node;
+use crate::next_hops::NextHops;
+use crate::parking::Parking;
+use crate::site::Sites;
+use explain::Explainer;
 use gauges::Gauges;
 use link::{Heard, Stream};
 
@@ -39,8 +47,21 @@ enum Link {
     Local(Box<Allocator>, Option<Instant>),
 }
 
+/// The parts of the node that this task uses.
+pub(crate) struct Parts {
+    pub(crate) configured: Arc<Configured>,
+    pub(crate) queue: QueueClient,
+    pub(crate) limits: Arc<Limits>,
+    pub(crate) next_hops: Arc<NextHops>,
+    pub(crate) sites: Arc<Sites>,
+    pub(crate) lookup: Arc<Lookup>,
+    pub(crate) parking: Arc<Parking>,
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+}
+
 struct Pacer {
-    node: Arc<Node>,
+    parts: Arc<Parts>,
     link: Link,
     /// Of the last report, and of the last answer.
     sequence: u64,
@@ -62,14 +83,14 @@ struct Pacer {
 }
 
 /// Runs until it is dropped.
-pub(crate) async fn run(node: Arc<Node>, informed: watch::Sender<bool>) {
+pub(crate) async fn run(parts: Arc<Parts>, informed: watch::Sender<bool>) {
     let (to, mut heard) = mpsc::channel(1);
-    let name = node.configured.config.name.clone();
+    let name = parts.configured.config.name.clone();
     // Ends the task with this one.
     let mut following = JoinSet::new();
-    following.spawn(link::follow(node.queue.clone(), name, to));
+    following.spawn(link::follow(parts.queue.clone(), name, to));
     let mut pacer = Pacer {
-        node: node.clone(),
+        parts: parts.clone(),
         link: Link::Down,
         sequence: 0,
         seen: 0,
@@ -90,8 +111,8 @@ pub(crate) async fn run(node: Arc<Node>, informed: watch::Sender<bool>) {
         let wake = pacer.wake();
         tokio::select! {
             Some(heard) = heard.recv() => pacer.hear(heard),
-            () = node.limits.news.notified(), if !pacer.has_news => pacer.has_news = true,
-            () = node.limits.hand.has_room.notified() => node.wake_lanes(now()),
+            () = parts.limits.news.notified(), if !pacer.has_news => pacer.has_news = true,
+            () = parts.limits.hand.has_room.notified() => parts.parking.wake_lanes(now()),
             Some(Ok(explanation)) = pacer.explaining.join_next() => {
                 pacer.explained.push(explanation);
                 pacer.has_news = true;
@@ -99,7 +120,7 @@ pub(crate) async fn run(node: Arc<Node>, informed: watch::Sender<bool>) {
             () = tokio::time::sleep_until(wake.unwrap_or_else(now).into()), if wake.is_some() => {}
             _ = tick.tick() => {
                 pacer.tick();
-                gauges.update(&node, now());
+                gauges.update(&parts.limits, &parts.next_hops.active, now());
             }
         }
         if pacer.has_news && now() >= pacer.reports_at {
@@ -139,7 +160,7 @@ impl Pacer {
     /// People's pauses stay as this node last heard them.
     fn begin_locally(&mut self) {
         let mut allocator = Allocator::new(*self.informed.borrow(), now());
-        allocator.set_pauses(self.node.limits.rules().listed_pauses());
+        allocator.set_pauses(self.parts.limits.rules().listed_pauses());
         self.begin(Link::Local(Box::new(allocator), None));
     }
 
@@ -151,16 +172,16 @@ impl Pacer {
         self.sent.clear();
         self.explaining.abort_all();
         self.explained.clear();
-        self.remembered = self.node.limits.rules().remembered(now());
+        self.remembered = self.parts.limits.rules().remembered(now());
         (self.awaited, self.has_news) = (None, true);
     }
 
     fn tick(&mut self) {
-        let (node, now) = (self.node.clone(), now());
-        let rules = node.limits.rules();
+        let (parts, now) = (self.parts.clone(), now());
+        let rules = parts.limits.rules();
         if rules.is_stale(now) {
-            node.limits.change(|rules| rules.expire(now));
-            node.after_pauses(rules.pauses());
+            parts.limits.change(|rules| rules.expire(now));
+            parts.next_hops.after_pauses(rules.pauses());
         }
         if matches!(self.link, Link::Up(_))
             && self
@@ -172,7 +193,7 @@ impl Pacer {
             );
             self.begin(Link::Down);
         }
-        node.look_after(now);
+        parts.dispatcher.look_after(now);
         self.has_news |= !self.sites.is_empty();
     }
 
@@ -181,7 +202,7 @@ impl Pacer {
         self.has_news = false;
         let had_sites = !std::mem::take(&mut self.sites).is_empty();
         let mut sites = Vec::new();
-        for next_hop in self.node.active.all() {
+        for next_hop in self.parts.next_hops.active.all() {
             if let Some(demand) = next_hop.demand(now) {
                 self.sites.insert(demand.site, next_hop);
                 sites.push(demand);
@@ -192,16 +213,16 @@ impl Pacer {
             true => REPORT_GAP,
             false => REPORT_GAP_UNMETERED,
         };
-        let gap = gap + REPORT_GAP_PER_NODE * self.node.limits.nodes();
+        let gap = gap + REPORT_GAP_PER_NODE * self.parts.limits.nodes();
         self.reports_at = now + gap + REPORT_GAP_PER_SITE * sites.len() as u32;
         if matches!(self.link, Link::Down) {
             return;
         }
         let report = v1::ShareReport {
-            node: self.node.configured.config.name.clone(),
+            node: self.parts.configured.config.name.clone(),
             sequence: self.sequence + 1,
             seen: self.seen,
-            signals: self.node.limits.take_signals(),
+            signals: self.parts.limits.take_signals(),
             remembered: std::mem::take(&mut self.remembered),
             // One at a time: each may have a megabyte.
             explanations: self.explained.pop().into_iter().collect(),
@@ -218,7 +239,7 @@ impl Pacer {
         let is_sent = match &mut self.link {
             Link::Up(stream) => self.sent.len() <= UNANSWERED_MAX && stream.send(report),
             Link::Local(allocator, wake) => {
-                allocator.report(LOCAL, divided(report, self.node.limits.nodes()), now);
+                allocator.report(LOCAL, divided(report, self.parts.limits.nodes()), now);
                 *wake = Some(now);
                 true
             }
@@ -248,21 +269,28 @@ impl Pacer {
     }
 
     fn obey(&mut self, answer: v1::ShareAnswer) {
-        let (node, now) = (self.node.clone(), now());
+        let (parts, now) = (self.parts.clone(), now());
         self.seen = answer.number;
         if let Some(restrictions) = answer.restrictions {
             let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
             let unix_ms = since.map_or(0, |since| since.as_millis() as u64);
-            let pauses = node.limits.rules().pauses();
-            node.limits
+            let pauses = parts.limits.rules().pauses();
+            parts
+                .limits
                 .change(|rules| rules.restrict(restrictions, now, unix_ms));
-            node.after_pauses(pauses);
-            node.look_after(now);
+            parts.next_hops.after_pauses(pauses);
+            parts.dispatcher.look_after(now);
             self.informed.send_replace(true);
         }
         for question in answer.questions {
-            self.explaining
-                .spawn(explain::answer(node.clone(), question));
+            let explainer = Explainer {
+                configured: parts.configured.clone(),
+                limits: parts.limits.clone(),
+                next_hops: parts.next_hops.clone(),
+                sites: parts.sites.clone(),
+                lookup: parts.lookup.clone(),
+            };
+            self.explaining.spawn(explain::answer(explainer, question));
         }
         while self
             .sent
@@ -280,7 +308,7 @@ impl Pacer {
         for share in answer.sites {
             if let Some(next_hop) = self.sites.get(&share.site) {
                 next_hop.apply(share, *sent, now);
-                (0..next_hop.kick(now)).for_each(|_| node.connect(next_hop));
+                (0..next_hop.kick(now)).for_each(|_| parts.connections.start(next_hop));
             }
         }
     }

@@ -1,25 +1,40 @@
 //! Mail that waits in the queue instead of in this node's hand, because it is paused or its provider is slow.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lease::{Lane, Pause, Stop, Why};
 
 use crate::attempt::Work;
 use crate::clock::now;
-use crate::limits::{Flow, Provider};
+use crate::limits::{Flow, Limits, Provider};
 use crate::mutex::lock;
 use crate::next_hop::{NextHopQueue, Surplus};
-use crate::node::Node;
-use crate::notice::LeaseNotice;
+use crate::notice::{LeaseNotice, Notices};
+use crate::outcomes::Outcomes;
 
 /// How long the queue keeps a lane parked that this node does not wake. Then its mail comes once more.
 const PARKED_FOR: Duration = Duration::from_secs(600);
-/// Deferred items that are tried first when a person's pause has ended. The others follow them.
-const PROBES: usize = 5;
 
-impl Node {
+/// See the module.
+pub(crate) struct Parking {
+    /// The flows that have parked lanes, each with its provider.
+    parked: Mutex<Vec<(Arc<Flow>, Arc<Provider>)>>,
+    limits: Arc<Limits>,
+    outcomes: Arc<Outcomes>,
+    notices: Notices,
+}
+
+impl Parking {
+    pub(crate) fn new(limits: Arc<Limits>, outcomes: Arc<Outcomes>, notices: Notices) -> Parking {
+        Parking {
+            parked: Mutex::default(),
+            limits,
+            outcomes,
+            notices,
+        }
+    }
+
     /// Parks an item that a person has paused whichever way it goes, and gives any other back.
     pub(crate) fn unless_paused(&self, work: Work) -> Option<Work> {
         let mail = (work.destination(), work.tenant(), work.class());
@@ -59,7 +74,7 @@ impl Node {
         if is_routed && !is_wide && !next_hop.via.smart_hosts().is_empty() {
             next_hop.hold(&work);
             // RFC 3463 X.4.5: mail system congestion.
-            return self.defer_untried(work, "4.4.5", &text);
+            return self.outcomes.defer_untried(work, "4.4.5", &text);
         }
         let (lane, backlog) = ((work.shard, work.destination()), work.handout.backlog + 1);
         provider.note_backlog(lane, backlog, Some(PARKED_FOR), now());
@@ -84,7 +99,7 @@ impl Node {
             why: Why::Asked,
             text: text.into(),
         };
-        self.notify(LeaseNotice::Park(lane, Some(pause)));
+        self.notices.send(LeaseNotice::Park(lane, Some(pause)));
         drop(parked);
         self.outcomes.give_up(work.item, Stop::Fenced);
     }
@@ -116,41 +131,7 @@ impl Node {
     fn wake(&self, provider: &Provider, lanes: Vec<Lane>) {
         for lane in lanes {
             provider.forget_backlog(&lane);
-            self.notify(LeaseNotice::Park(lane, None));
-        }
-    }
-
-    /// Several times a second, and when pauses change: moves mail between hand and queue, and starts what may start.
-    pub(crate) fn look_after(self: &Arc<Node>, now: Instant) {
-        if self.leaving.is_cancelled() {
-            // A connection that ends puts its item back.
-            self.hand_back();
-        }
-        // Those that are still starved say so again.
-        self.starved.store(false, Ordering::Relaxed);
-        let active = self.active.sweep(now);
-        for next_hop in &active {
-            for surplus in next_hop.trim(now) {
-                self.park(next_hop, surplus);
-            }
-            (0..next_hop.kick(now)).for_each(|_| self.connect(next_hop));
-        }
-        if self.starved.load(Ordering::Relaxed) {
-            active.iter().for_each(|next_hop| next_hop.wake_unused());
-        }
-        self.wake_lanes(now);
-    }
-
-    /// There were so many of people's pauses `before`. Mail that one of them deferred is tried again when it has ended.
-    pub(crate) fn after_pauses(&self, before: usize) {
-        if self.limits.rules().pauses() < before {
-            let next_hops = self.next_hops();
-            for next_hop in next_hops
-                .iter()
-                .filter(|one| !one.via.smart_hosts().is_empty())
-            {
-                self.retry(next_hop.take_held(PROBES));
-            }
+            self.notices.send(LeaseNotice::Park(lane, None));
         }
     }
 }

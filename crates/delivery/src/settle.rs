@@ -5,22 +5,26 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use lease::ItemId;
-use proto::{SettleOutcome, v1};
+use proto::{QueueClient, SettleOutcome, v1};
 use tokio::sync::mpsc;
 
-use crate::node::Node;
+use crate::outcomes::Outcomes;
 
 /// Free credit is given back at once from so many items on; below, the next tick is soon enough.
 const FREED_ITEMS_NOTABLE: u32 = 64;
 
 /// Settles what comes until the sender is gone and everything has its outcome. The queue's client puts what is asked at
 /// once into common frames and asks again until there is an outcome.
-pub(crate) async fn run(node: Arc<Node>, mut requests: mpsc::UnboundedReceiver<v1::SettleRequest>) {
+pub(crate) async fn run(
+    queue: QueueClient,
+    outcomes: Arc<Outcomes>,
+    mut requests: mpsc::UnboundedReceiver<v1::SettleRequest>,
+) {
     let mut open = FuturesUnordered::new();
     loop {
         tokio::select! {
             request = requests.recv() => match request {
-                Some(request) => open.push(send_until_answered(&node, request)),
+                Some(request) => open.push(send_until_answered(&queue, &outcomes, request)),
                 None => break,
             },
             Some(()) = open.next() => {}
@@ -29,17 +33,21 @@ pub(crate) async fn run(node: Arc<Node>, mut requests: mpsc::UnboundedReceiver<v
     while open.next().await.is_some() {}
 }
 
-async fn send_until_answered(node: &Node, mut request: v1::SettleRequest) {
+async fn send_until_answered(
+    queue: &QueueClient,
+    outcomes: &Outcomes,
+    mut request: v1::SettleRequest,
+) {
     let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
         return;
     };
     loop {
-        let outcome = node.queue.settle(request.clone()).await;
+        let outcome = queue.settle(request.clone()).await;
         note(item, &request, outcome);
         let release = request.release;
-        let next = node.outcomes.answered(request);
-        if !release && node.outcomes.leased().freed_items() >= FREED_ITEMS_NOTABLE {
-            node.credit.notify_one();
+        let next = outcomes.answered(request);
+        if !release && outcomes.leased().freed_items() >= FREED_ITEMS_NOTABLE {
+            outcomes.credit.notify_one();
         }
         match next {
             Some(again) => request = again,

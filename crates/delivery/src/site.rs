@@ -8,13 +8,9 @@ use std::time::{Duration, Instant};
 use dns::MxHost;
 use resource::pacing::Pacing;
 use tls_policy::Demand;
-use tokio::sync::Semaphore;
 
-use crate::attempt::Work;
 use crate::mutex::lock;
 
-/// Each has a socket, as a connection has.
-const LOOKUPS_AT_ONCE: usize = 500;
 /// How long mail goes to a destination's site without another look at the resolver, which has the real cache.
 const FRESH_FOR: Duration = Duration::from_secs(10);
 /// Destinations that are remembered: about 100 octets each. Mail for further ones is looked up each time.
@@ -64,22 +60,6 @@ impl Site {
         let mut each = self.hosts.iter().zip(&self.demands);
         let found = each.find(|(mx, _)| mx.host == host);
         found.map_or(&Demand::Nothing, |(_, demand)| demand)
-    }
-}
-
-/// The mail that waits for the MX of its domain.
-#[derive(Debug)]
-pub(crate) struct Lookups {
-    pub(crate) waiting: Mutex<HashMap<String, Vec<Work>>>,
-    pub(crate) permits: Semaphore,
-}
-
-impl Default for Lookups {
-    fn default() -> Lookups {
-        Lookups {
-            waiting: Mutex::default(),
-            permits: Semaphore::new(LOOKUPS_AT_ONCE),
-        }
     }
 }
 

@@ -8,12 +8,12 @@ use lease::{Pause, Why};
 use proto::v1;
 use resource::DeliverySettings;
 use smtp::client::{Answer, Question};
+use tokio::sync::mpsc;
 
 use crate::attempt::{self, At, Work};
 use crate::clock::now;
 use crate::connection::{Connection, Event};
 use crate::next_hop::{NextHopQueue, Pass};
-use crate::node::Node;
 use crate::resolve::{self, Found, RouteKey};
 use crate::route::{Hop, NoRoute};
 
@@ -23,6 +23,7 @@ mod further;
 mod login;
 mod next;
 mod outcome;
+mod parts;
 mod patience;
 mod prepare;
 mod quota;
@@ -30,6 +31,7 @@ mod refusal;
 
 use dial::worse;
 use outcome::Halt;
+pub(crate) use parts::Parts;
 use patience::Heeded;
 
 /// Connections that may be lost under one item in one attempt before it is deferred.
@@ -55,20 +57,21 @@ enum Served {
 /// An item that one transaction did not finish, and the results if nothing more becomes of it.
 type Carry = Option<(Work, Vec<v1::RecipientResult>)>;
 
-/// Starts the task of one connection, which ends early when the node cuts its connections.
-pub(crate) fn spawn(node: &Arc<Node>, next_hop: Arc<NextHopQueue>) {
-    let own = node.clone();
-    node.tasks.spawn(async move {
-        let cut_off = own.cut_off.clone();
-        cut_off.run_until_cancelled(run(own, next_hop)).await;
-    });
+/// Starts a task for each connection that is wanted.
+pub(crate) async fn run_all(
+    parts: Arc<Parts>,
+    mut wanted: mpsc::UnboundedReceiver<Arc<NextHopQueue>>,
+) {
+    while let Some(next_hop) = wanted.recv().await {
+        parts.lifecycle.spawn(run(parts.clone(), next_hop));
+    }
 }
 
 /// Runs until the next hop needs this connection no more. The next hop counted it as dialing.
-async fn run(node: Arc<Node>, next_hop: Arc<NextHopQueue>) {
+async fn run(parts: Arc<Parts>, next_hop: Arc<NextHopQueue>) {
     let mut worker = Worker {
-        settings: node.configured.settings(),
-        node,
+        settings: parts.configured.settings(),
+        parts,
         next_hop,
         counted: true,
         dialing: true,
@@ -84,18 +87,18 @@ async fn run(node: Arc<Node>, next_hop: Arc<NextHopQueue>) {
     };
     worker.visit().await;
     if let Some((work, results)) = worker.carry.take() {
-        worker.node.finish(work, results, None);
+        worker.parts.outcomes.finish(work, results, None);
     }
     worker.depart();
     worker.let_close().await;
-    worker.node.disconnected();
+    worker.parts.connections.ended();
     if worker.next_hop.closed(now()) {
-        worker.node.connect(&worker.next_hop);
+        worker.parts.connections.start(&worker.next_hop);
     }
 }
 
 struct Worker {
-    node: Arc<Node>,
+    parts: Arc<Parts>,
     next_hop: Arc<NextHopQueue>,
     settings: DeliverySettings,
     /// The next hop counts its connection.
@@ -122,11 +125,11 @@ struct Worker {
 
 impl Worker {
     async fn visit(&mut self) {
-        let config = &self.node.configured.config;
+        let config = &self.parts.configured.config;
         let found = resolve::hops(
             &self.next_hop.via,
-            &self.node.resolver,
-            &self.node.configured.own(),
+            &self.parts.resolver,
+            &self.parts.configured.own(),
             config.smtp_port,
             config.ipv4_only || self.settings.ipv4_only,
             self.settings.dane,
@@ -135,8 +138,8 @@ impl Worker {
         let route = match found {
             Ok(Found::Route(route)) => route,
             Ok(Found::Site(domain)) => {
-                let site = Box::pin(self.node.next_hop_of(&domain)).await;
-                return self.node.move_on(self.next_hop.drain(), &site);
+                let site = Box::pin(self.parts.dispatcher.next_hop_of(&domain)).await;
+                return self.parts.dispatcher.move_on(self.next_hop.drain(), &site);
             }
             Err(no) => return self.fail_unroutable(&no),
         };
@@ -153,7 +156,7 @@ impl Worker {
             match self.dial(hop).await {
                 Err(failure) if ended && !failure.never_reached => {
                     ended = false;
-                    let leaving = self.node.leaving.cancelled();
+                    let leaving = self.parts.lifecycle.leaving.cancelled();
                     let _ = tokio::time::timeout(ENDED_COUNTS_FOR, leaving).await;
                 }
                 Err(failure) => {
@@ -241,8 +244,8 @@ impl Worker {
     /// The DNS spoke of the destinations, not of one connection: it holds for all that wait.
     fn fail_unroutable(&mut self, no: &NoRoute) {
         let judged = |destination: &str| match &self.next_hop.via {
-            RouteKey::Mx(domain) => self.node.declared.judge(domain, no.clone()),
-            RouteKey::Site(_) => self.node.declared.judge(destination, no.of(destination)),
+            RouteKey::Mx(domain) => self.parts.declared.judge(domain, no.clone()),
+            RouteKey::Site(_) => self.parts.declared.judge(destination, no.of(destination)),
             RouteKey::Fixed(_) | RouteKey::SmartHosts(_) => no.clone(),
         };
         let text = no.of("the domain").text;
@@ -253,7 +256,7 @@ impl Worker {
         if no.permanent && matches!(self.next_hop.via, RouteKey::Site(_)) {
             // Their domains may have other hosts by now.
             for work in self.next_hop.drain_older(ROUTE_TRUSTED_FOR, now()) {
-                self.node.outcomes.give_up(work.item, lease::Stop::Fenced);
+                self.parts.outcomes.give_up(work.item, lease::Stop::Fenced);
             }
         }
         let mut known: HashMap<String, v1::RecipientResult> = HashMap::new();
@@ -301,8 +304,8 @@ impl Worker {
             RouteKey::SmartHosts(_) => self.next_hop.hold(&work),
             _ => self.next_hop.note(&work, &results),
         }
-        self.node.sites.doubt(work.destination());
-        self.node.finish(work, results, None);
+        self.parts.sites.doubt(work.destination());
+        self.parts.outcomes.finish(work, results, None);
     }
 
     /// The attempt has come to these results.
@@ -312,12 +315,12 @@ impl Worker {
             .iter()
             .any(|one| one.verdict() == v1::Verdict::Deferred)
         {
-            self.node.sites.doubt(work.destination());
+            self.parts.sites.doubt(work.destination());
             if self.is_slowed {
                 self.follow_when_taken(&work);
             }
         }
-        self.node.finish(work, results, hop);
+        self.parts.outcomes.finish(work, results, hop);
     }
 
     /// No item waits for a connection.
@@ -330,20 +333,22 @@ impl Worker {
     fn hand_back(&mut self, pause: &Pause) {
         self.pause(pause);
         for work in self.next_hop.drain() {
-            self.node.put_off(&self.next_hop, work, pause);
+            self.parts.dispatcher.put_off(&self.next_hop, work, pause);
         }
     }
 
     /// The next hop is left alone: the queue hears of it.
     fn pause(&self, pause: &Pause) {
-        let reason = self.node.configured.log_addresses().of(&pause.text);
+        let reason = self.parts.configured.log_addresses().of(&pause.text);
         tracing::warn!(site = %self.next_hop.via, pause = ?pause.time, %reason, "the next hop is left alone for a while");
         metrics::counter!("postroad_dead_sites_total").increment(1);
         let mut destinations = self.next_hop.waiting_destinations();
         let carried = self.carry.iter();
         destinations.extend(carried.map(|(work, _)| work.destination().to_string()));
         for destination in destinations {
-            self.node.say_busy(&self.next_hop, &destination, pause);
+            self.parts
+                .dispatcher
+                .say_busy(&self.next_hop, &destination, pause);
         }
     }
 
@@ -390,7 +395,7 @@ impl Worker {
                     let bytes = fields.take().unwrap_or_default();
                     connection.answer(Answer::Body { bytes, last: false });
                 }
-                Event::Ask(Question::Body) => match body.next(&self.node.queue, &work).await {
+                Event::Ask(Question::Body) => match body.next(&self.parts.queue, &work).await {
                     Ok((bytes, last)) => {
                         let bytes = match &mut sender {
                             Some(sender) => sender.push(bytes, last),
@@ -440,21 +445,21 @@ impl Worker {
     /// It would log in otherwise now, or its token has ended.
     fn is_outdated(&self, connection: &Connection) -> bool {
         let login = connection.login.as_ref();
-        login.is_some_and(|login| !self.node.logins.is_current(login))
+        login.is_some_and(|login| !self.parts.logins.is_current(login))
     }
 
     fn stand(&mut self, standing: bool) {
         if self.counted && self.dialing == standing {
             let more = self.next_hop.standing(standing, now());
             self.dialing = !standing;
-            (0..more).for_each(|_| self.node.connect(&self.next_hop));
+            (0..more).for_each(|_| self.parts.connections.start(&self.next_hop));
         }
     }
 
     /// The next hop counts this task's connection no more, and starts another one where items wait that nobody else will take.
     fn depart(&mut self) {
         if std::mem::take(&mut self.counted) && self.next_hop.ended(self.dialing, now()) {
-            self.node.connect(&self.next_hop);
+            self.parts.connections.start(&self.next_hop);
         }
     }
 }

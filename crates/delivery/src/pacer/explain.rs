@@ -8,11 +8,13 @@ use proto::v1;
 use tls_policy::Demand;
 
 use crate::clock::now;
-use crate::limits::{Flow, Provider, Rules};
+use crate::configured::Configured;
+use crate::limits::{Flow, Limits, Provider, Rules};
+use crate::lookup::Lookup;
 use crate::next_hop::NextHopQueue;
-use crate::node::Node;
+use crate::next_hops::NextHops;
 use crate::resolve::RouteKey;
-use crate::site::Site;
+use crate::site::{Site, Sites};
 
 /// How long the MX and the TLS policy are waited for: less than the allocator waits for this node.
 const LOOKUP: Duration = Duration::from_millis(1500);
@@ -20,11 +22,20 @@ const LOOKUP: Duration = Duration::from_millis(1500);
 const DESTINATION_OCTETS_MAX: usize = 1 << 20;
 const LANES_MAX: usize = 100_000;
 
-pub(super) async fn answer(node: Arc<Node>, question: v1::WhyQuestion) -> v1::NodeExplanation {
+/// The parts of the node that an answer reads.
+pub(super) struct Explainer {
+    pub(super) configured: Arc<Configured>,
+    pub(super) limits: Arc<Limits>,
+    pub(super) next_hops: Arc<NextHops>,
+    pub(super) sites: Arc<Sites>,
+    pub(super) lookup: Arc<Lookup>,
+}
+
+pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::NodeExplanation {
     let asked = question.request.unwrap_or_default();
     let via = route(&node, &asked).await;
     let (rules, provider, now) = (node.limits.rules(), node.limits.provider(&via), now());
-    let mut next_hops = node.next_hops();
+    let mut next_hops = node.next_hops.all();
     next_hops.retain(|next_hop| next_hop.provider.key == provider.key);
     let own = next_hops.iter().filter(|next_hop| next_hop.via == via);
     // Another site's hosts that are down do not hold this mail back.
@@ -51,7 +62,7 @@ pub(super) async fn answer(node: Arc<Node>, question: v1::WhyQuestion) -> v1::No
     for limit in &mut limits {
         limit.key = pacing::provider_name(&limit.key).to_owned();
     }
-    let (destinations, more_destinations) = destinations(&node, &via, &provider, &next_hops);
+    let (destinations, more_destinations) = destinations(&node.sites, &via, &provider, &next_hops);
     v1::NodeExplanation {
         id: question.id,
         node: node.configured.config.name.clone(),
@@ -95,7 +106,7 @@ fn is_meant(flow: &Flow, (_, tenant, class): (&str, &str, &str)) -> bool {
 }
 
 /// Where such mail goes.
-async fn route(node: &Node, asked: &v1::WhyRequest) -> RouteKey {
+async fn route(node: &Explainer, asked: &v1::WhyRequest) -> RouteKey {
     let via = node
         .configured
         .via(&asked.destination, u64::MAX, &asked.tenant, None);
@@ -107,7 +118,7 @@ async fn route(node: &Node, asked: &v1::WhyRequest) -> RouteKey {
                 && next_hop.has_seen(&asked.destination)
                 && next_hop.provider.flows().iter().any(is_its)
         };
-        if let Some(next_hop) = node.next_hops().into_iter().find(has_mail) {
+        if let Some(next_hop) = node.next_hops.all().into_iter().find(has_mail) {
             return next_hop.via.clone();
         }
     }
@@ -117,7 +128,7 @@ async fn route(node: &Node, asked: &v1::WhyRequest) -> RouteKey {
     if crate::route::literal(domain).is_some() {
         return via;
     }
-    let site = match tokio::time::timeout(LOOKUP, node.site_of(domain)).await {
+    let site = match tokio::time::timeout(LOOKUP, node.lookup.site_of(domain)).await {
         Ok(site) => site.map(Arc::new),
         Err(_) => node.sites.latest(domain),
     };
@@ -138,7 +149,7 @@ fn hosts(via: &RouteKey) -> Vec<String> {
 
 /// The provider's destinations that this node knows of, and whether the list is cut.
 fn destinations(
-    node: &Node,
+    sites: &Sites,
     via: &RouteKey,
     provider: &Provider,
     next_hops: &[Arc<NextHopQueue>],
@@ -151,7 +162,7 @@ fn destinations(
         let is_its = |site: &Site| {
             site.hosts == own.hosts || own.provider.is_some() && site.provider == own.provider
         };
-        all.extend(node.sites.destinations(is_its));
+        all.extend(sites.destinations(is_its));
     }
     let flows = provider.flows();
     all.extend(

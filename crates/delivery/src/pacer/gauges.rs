@@ -8,7 +8,8 @@ use proto::v1;
 use v1::ConstraintKind as Kind;
 
 use super::explain::paused;
-use crate::node::Node;
+use crate::limits::Limits;
+use crate::next_hop::Active;
 
 const UPDATE_EVERY: Duration = Duration::from_secs(1);
 
@@ -66,13 +67,13 @@ pub(super) struct Gauges {
 }
 
 impl Gauges {
-    pub(super) fn update(&mut self, node: &Node, now: Instant) {
+    pub(super) fn update(&mut self, limits: &Limits, active: &Active, now: Instant) {
         if self.updated.is_some_and(|at| now < at + UPDATE_EVERY) {
             return;
         }
         self.updated = Some(now);
         let before = std::mem::take(&mut self.shown);
-        let mut all = figures(node, now);
+        let mut all = figures(limits, active, now);
         for name in before
             .keys()
             .filter(|name| !all.contains_key(*name))
@@ -93,7 +94,7 @@ impl Gauges {
                 metrics::gauge!("postroad_provider_constraint_source", "provider" => name.clone(), "set_by" => set_by).set(value);
             }
             let left = binding.map_or(0.0, |one| one.left_ms as f64 / 1000.0);
-            let drain = figures.drain_seconds(node.limits.nodes());
+            let drain = figures.drain_seconds(limits.nodes());
             metrics::gauge!("postroad_provider_constraint_remaining_seconds", "provider" => name.clone()).set(left);
             metrics::gauge!("postroad_provider_drain_seconds", "provider" => name.clone())
                 .set(drain);
@@ -108,10 +109,10 @@ impl Gauges {
     }
 }
 
-fn figures(node: &Node, now: Instant) -> BTreeMap<String, Figures> {
-    let rules = node.limits.rules();
+fn figures(limits: &Limits, active: &Active, now: Instant) -> BTreeMap<String, Figures> {
+    let rules = limits.rules();
     let mut all: BTreeMap<String, Figures> = BTreeMap::new();
-    let providers = node.limits.named_providers();
+    let providers = limits.named_providers();
     for provider in &providers {
         let figures = all.entry(provider.name().to_owned()).or_default();
         let in_hand: usize = provider.flows().iter().map(|flow| flow.items()).sum();
@@ -122,7 +123,7 @@ fn figures(node: &Node, now: Instant) -> BTreeMap<String, Figures> {
     if providers.is_empty() {
         return all;
     }
-    for next_hop in node.active.all().iter().filter(|one| one.provider.is_named) {
+    for next_hop in active.all().iter().filter(|one| one.provider.is_named) {
         if let Some(figures) = all.get_mut(next_hop.provider.name()) {
             figures.connections += next_hop.open();
             let is_down = |one: &v1::Constraint| one.kind() == Kind::HostsDown;

@@ -21,7 +21,7 @@ impl Worker {
         // A host that fell silent may have taken the message: that is retried like any other such outcome.
         if is_refused || code.is_none() {
             let hop = &connection.hop;
-            self.node.habits.note_failed_chunking(hop.address, now());
+            self.parts.habits.note_failed_chunking(hop.address, now());
             metrics::counter!("postroad_delivery_chunking_failed_total").increment(1);
             tracing::info!(host = hop.host, address = %hop.address, code, "BDAT failed with a next hop; new connections to it use DATA");
         }

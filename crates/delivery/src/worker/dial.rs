@@ -31,7 +31,7 @@ impl Worker {
         let starttls = tls::starttls(hop);
         let dialed = match self.dial_once(hop, starttls, "", None).await {
             Err(Undialed::Tls(_, text)) if starttls == Tls::Opportunistic => {
-                self.node.tls.fell_back(hop, &text);
+                self.parts.tls.fell_back(hop, &text);
                 self.dial_once(hop, Tls::Off, &text, None).await
             }
             outcome => outcome,
@@ -43,13 +43,13 @@ impl Worker {
 
     /// Remembers a host with TLS, and says so when mail goes in clear where that is not expected.
     fn note_tls(&self, connection: &mut Connection) {
-        let (hop, habits) = (&connection.hop, &self.node.habits);
+        let (hop, habits) = (&connection.hop, &self.parts.habits);
         if !connection.tls.is_empty() {
             return habits.note_tls(hop.address);
         }
         let is_withdrawn = hop.tls == TlsPolicy::Opportunistic && !connection.offered().starttls;
         if is_withdrawn && habits.had_tls(hop.address) {
-            self.node.tls.downgraded(hop);
+            self.parts.tls.downgraded(hop);
             connection.in_clear = "the host offered STARTTLS before and no longer does";
         }
         if let Demand::Testing { .. } = hop.demand {
@@ -70,7 +70,7 @@ impl Worker {
         let start = now();
         let config = Arc::new(self.client_config(hop, starttls, login));
         let patience = self.settings.connect_timeout;
-        let tls = &self.node.tls;
+        let tls = &self.parts.tls;
         let reached = || At::hop(hop, 0, millis(now() - start));
         let failed = |text: String| {
             tracing::debug!(hop = %hop.address, text, "no TLS");
@@ -140,11 +140,11 @@ impl Worker {
             tls,
             next_hop,
             lmtp: hop.lmtp,
-            chunking: self.node.habits.may_chunk(hop.address, now()),
+            chunking: self.parts.habits.may_chunk(hop.address, now()),
             pipelining: !self.next_hop.speaks_one_by_one(now()),
             login: login.and_then(|login| login.with.clone()),
             nonce: format!("{:032x}", rand::random::<u128>()),
-            ..Config::new(self.node.configured.hello())
+            ..Config::new(self.parts.configured.hello())
         }
     }
 }

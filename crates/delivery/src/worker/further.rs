@@ -59,7 +59,9 @@ impl Worker {
                 self.next_hop.via.is_by_mx() && work.handout.attempts < ATTEMPTS_SPARING;
             let is_another_host = !asked.iter().any(|host| host.is_same_host(hop));
             let has_heard = is_sparing && is_another_host && deferring >= DEFERRING_HOSTS_MAX;
-            if self.node.leaving.is_cancelled() || has_heard || !self.next_hop.may_dial(true, now())
+            if self.parts.lifecycle.leaving.is_cancelled()
+                || has_heard
+                || !self.next_hop.may_dial(true, now())
             {
                 break;
             }
@@ -67,10 +69,10 @@ impl Worker {
             if work.handout.recipients.is_empty() {
                 break;
             }
-            let mut stores = &self.node.outcomes;
+            let mut stores = &*self.parts.outcomes;
             let begun = lease::outcomes::ask_next_host(&mut stores, work.item, now());
             if let Err(stop) = begun {
-                return self.node.outcomes.give_up(work.item, stop);
+                return self.parts.outcomes.give_up(work.item, stop);
             }
             self.let_close().await;
             let Ok(mut connection) = self.dial(hop).await else {

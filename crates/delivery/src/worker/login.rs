@@ -19,7 +19,7 @@ impl Worker {
         hop: &Hop,
         declared: &SmartHostLogin,
     ) -> Result<Connection, Box<v1::RecipientResult>> {
-        let logins = &self.node.logins;
+        let logins = &self.parts.logins;
         if let Some(known) = logins.trouble(hop) {
             return Err(Box::new(known));
         }
@@ -52,15 +52,15 @@ impl Worker {
         declared: &SmartHostLogin,
     ) -> Result<Login, Box<v1::RecipientResult>> {
         let network = Network {
-            tls: &self.node.tls,
-            resolver: &self.node.resolver,
-            private: self.node.configured.private_token_endpoints(),
+            tls: &self.parts.tls,
+            resolver: &self.parts.resolver,
+            private: self.parts.configured.private_token_endpoints(),
         };
-        let found = self.node.logins.get(declared, network).await;
+        let found = self.parts.logins.get(declared, network).await;
         found.map_err(|Without { reason, text }| {
             // RFC 3463 X.3.5: system incorrectly configured.
             let result = At::hop(hop, 0, 0).deferred("4.3.5", &text);
-            self.node.logins.lacked(hop, reason, &result);
+            self.parts.logins.lacked(hop, reason, &result);
             Box::new(result)
         })
     }

@@ -74,7 +74,7 @@ impl Worker {
 
     /// The next item that may be begun; `None` when the connection is to be closed.
     async fn next_work(&mut self, connection: &mut Connection, is_new: bool) -> Option<Work> {
-        let (since, idle) = (now(), self.node.configured.config.idle);
+        let (since, idle) = (now(), self.parts.configured.config.idle);
         let login = connection.login.clone();
         loop {
             let is_owed = is_new && now() < since + OWED_FOR;
@@ -83,9 +83,10 @@ impl Worker {
             }
             let is_empty = self.next_hop.is_empty();
             let must_yield = (is_empty || !is_owed) && self.next_hop.is_crowded(now());
-            let must_yield = must_yield || is_empty && self.node.starved.load(Ordering::Relaxed);
+            let must_yield =
+                must_yield || is_empty && self.parts.connections.starved.load(Ordering::Relaxed);
             let until = since + if is_empty { idle } else { idle.max(SILENT_MAX) };
-            if self.node.leaving.is_cancelled() || must_yield || now() >= until {
+            if self.parts.lifecycle.leaving.is_cancelled() || must_yield || now() >= until {
                 return None;
             }
             self.next_hop.idle(true, now());
@@ -94,8 +95,8 @@ impl Worker {
             let event = connection.next(async {
                 tokio::select! {
                     () = self.next_hop.wake.notified() => {}
-                    () = self.node.leaving.cancelled() => {}
-                    () = self.node.logins.outdated(login.as_ref()) => {}
+                    () = self.parts.lifecycle.leaving.cancelled() => {}
+                    () = self.parts.logins.outdated(login.as_ref()) => {}
                     () = tokio::time::sleep_until(until.into()) => {}
                 }
             });
@@ -117,16 +118,20 @@ impl Worker {
                     (work, Some(pass))
                 }
             };
-            let Some(work) = self.node.unless_superseded(work, &self.next_hop.via) else {
+            let Some(work) = self
+                .parts
+                .dispatcher
+                .unless_superseded(work, &self.next_hop.via)
+            else {
                 continue;
             };
-            let begun = self.node.outcomes.leased().begin(work.item, now());
+            let begun = self.parts.outcomes.leased().begin(work.item, now());
             match begun {
                 Ok(()) => {
                     self.pass = pass;
                     return Some(work);
                 }
-                Err(stop) => self.node.outcomes.give_up(work.item, stop),
+                Err(stop) => self.parts.outcomes.give_up(work.item, stop),
             }
         }
     }
@@ -137,7 +142,7 @@ impl Worker {
             None => {
                 Box::pin(
                     self.next_hop
-                        .pass_for(&work, SILENT_MAX, &self.node.leaving),
+                        .pass_for(&work, SILENT_MAX, &self.parts.lifecycle.leaving),
                 )
                 .await
             }

@@ -55,23 +55,23 @@ impl Worker {
             }
             None => {
                 self.learn(&work, outcome, hop);
-                let more = !left.is_empty() && !self.node.leaving.is_cancelled();
+                let more = !left.is_empty() && !self.parts.lifecycle.leaving.is_cancelled();
                 (Ended::Answered { more }, work.results(outcome, at))
             }
         };
         if let Some(ruling) = ruling {
-            ruling.apply(&mut results, &work, hop, &self.node);
+            ruling.apply(&mut results, &work, hop, &self.parts);
         }
         // A known provider's hosts all ask the same mail store.
         let is_said_for_all =
             self.next_hop.via.provider().is_some() && self.judged && !self.refused;
         let is_said_for_all = is_said_for_all && matches!(ended, Ended::Answered { .. });
-        let mut stores = &self.node.outcomes;
+        let mut stores = &*self.parts.outcomes;
         let request = || work.request(0, 0, results.clone());
         let follows =
             outcomes::after_transaction(&mut stores, work.item, ended, &results, request, now());
         match follows {
-            Follows::GiveBack(stop) => self.node.outcomes.give_up(work.item, stop),
+            Follows::GiveBack(stop) => self.parts.outcomes.give_up(work.item, stop),
             Follows::Reconnect => {
                 work.lost += 1;
                 self.carry = Some((work, results));
@@ -106,7 +106,7 @@ impl Worker {
     pub(super) fn pass_dot(&self, work: &Work, body: &Body, at: &At) -> Result<(), Halt> {
         body.check(work).map_err(Halt::Trouble)?;
         let if_lost = work.request(0, 0, work.all(&at.if_lost()));
-        let mut stores = &self.node.outcomes;
+        let mut stores = &*self.parts.outcomes;
         let passed = outcomes::pass_dot(&mut stores, work.item, if_lost, now());
         passed.map(|_| ()).map_err(|halt| match halt {
             outcomes::Halt::Stop(stop) => Halt::Stop(stop),

@@ -1,17 +1,14 @@
 //! The reply rules: what a refusal means for the provider's other mail, and for its own recipient where a rule says so.
 
-use std::sync::Arc;
-
 use events::Reason;
 use mail::EnhancedCode;
 use proto::v1;
 use resource::pacing::{ReplyAction, ReplyRule};
 use smtp::client::{Outcome, Stage, Verdict};
 
-use super::Worker;
+use super::{Parts, Worker};
 use crate::attempt::{self, Work};
 use crate::clock::now;
-use crate::node::Node;
 use crate::route::Hop;
 use crate::suppress;
 
@@ -45,7 +42,7 @@ impl Ruling {
         results: &mut [v1::RecipientResult],
         work: &Work,
         hop: &Hop,
-        node: &Arc<Node>,
+        parts: &Parts,
     ) {
         for (recipient, action) in self.0 {
             let Some(result) = results.iter_mut().find(|one| one.recipient == recipient) else {
@@ -60,11 +57,15 @@ impl Ruling {
             if action == ReplyAction::Suppress {
                 result.reason = Reason::UnknownRecipient as u32;
                 let note = format!("{} {} {}", hop.host, result.code, result.text);
-                let catalog = node.configured.catalog.borrow().clone().unwrap_or_default();
+                let catalog = parts
+                    .configured
+                    .catalog
+                    .borrow()
+                    .clone()
+                    .unwrap_or_default();
                 if let Some(entry) = suppress::by_rule(&catalog, work, recipient, &note) {
-                    let add = suppress::add(node.queue.clone(), entry);
-                    node.tasks
-                        .spawn(node.cut_off.clone().run_until_cancelled_owned(add));
+                    let add = suppress::add(parts.queue.clone(), entry);
+                    parts.lifecycle.spawn(add);
                 }
             }
         }
@@ -148,7 +149,7 @@ impl Worker {
     }
 
     fn rule(&self, code: u16, enhanced: Option<EnhancedCode>, text: &str) -> Option<ReplyRule> {
-        let pacing = &self.node.limits.rules().pacing;
+        let pacing = &self.parts.limits.rules().pacing;
         let provider = self.next_hop.via.provider();
         let rule = pacing.rule(provider, code, enhanced, text)?.clone();
         let provider = &self.next_hop.provider;
@@ -189,7 +190,7 @@ impl Worker {
             kind == v1::SignalKind::FewerConnections,
         );
         if self.next_hop.complains(now()) {
-            let reply = self.node.configured.log_addresses().of(&reply);
+            let reply = self.parts.configured.log_addresses().of(&reply);
             tracing::warn!(provider = provider.name(), rule = %rule.name, tenant, %reply,
                 "the provider asks for patience; `postroad why` shows what holds its mail back");
         }
@@ -206,7 +207,7 @@ impl Worker {
             reply: reply[..reply.floor_char_boundary(REPLY_OCTETS_MAX)].to_owned(),
             accepted: provider.accepted_lately(now()),
         };
-        self.node.limits.signal(signal, now());
+        self.parts.limits.signal(signal, now());
         self.is_slowed = !is_crowded;
         if is_crowded {
             Heeded::Crowded

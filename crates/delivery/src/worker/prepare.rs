@@ -43,8 +43,8 @@ impl Worker {
         let signed = match address {
             None => {
                 let rewritten = &connection.hop.rewrites;
-                let (queue, configured) = (&self.node.queue, &self.node.configured);
-                let signatures = &self.node.signatures;
+                let (queue, configured) = (&self.parts.queue, &self.parts.configured);
+                let signatures = &self.parts.signatures;
                 signatures.sign(queue, configured, work, rewritten).await
             }
             Some(_) => Ok(Default::default()),
@@ -54,7 +54,7 @@ impl Worker {
             return Err(hold("4.3.5", "dkim key missing"));
         }
         let mut transaction = work.transaction().map_err(|text| {
-            let shown = self.node.configured.log_addresses().of(&text);
+            let shown = self.parts.configured.log_addresses().of(&text);
             tracing::error!(item = %work.item, text = %shown, "the queue's item cannot be sent; look at it with `postroad queue show`");
             At::default().deferred("4.3.0", &text)
         })?;
@@ -66,7 +66,7 @@ impl Worker {
                     eight_bit: offered.eight_bit,
                     utf8_header: offered.smtputf8,
                 };
-                let form = Form::for_one(&self.node.queue, work, takes).await;
+                let form = Form::for_one(&self.parts.queue, work, takes).await;
                 form.map_err(unread)?
             }
         };
@@ -80,7 +80,7 @@ impl Worker {
             transaction.size += sender.growth();
         } else {
             let path = &mut transaction.envelope.return_path;
-            self.node.sign_return_path(work, path).await;
+            self.parts.returned.sign_return_path(work, path).await;
         }
         Ok(Prepared {
             transaction,

@@ -22,13 +22,13 @@ fn used_up(text: &str) -> v1::RecipientResult {
 impl Worker {
     /// The host takes nobody more of us today, as far as is known.
     pub(super) fn is_used_up(&self, hop: &Hop) -> Option<v1::RecipientResult> {
-        let pause = self.node.quotas.closed(hop.quota.as_ref()?)?;
+        let pause = self.parts.quotas.closed(hop.quota.as_ref()?)?;
         Some(used_up(&pause.text))
     }
 
     /// That holds for all hosts: for so long none takes mail.
     pub(super) fn all_used_up(&self, hops: &[Hop]) -> Option<Pause> {
-        let closed = |hop: &Hop| self.node.quotas.closed(hop.quota.as_ref()?);
+        let closed = |hop: &Hop| self.parts.quotas.closed(hop.quota.as_ref()?);
         let closed: Option<Vec<Pause>> = hops.iter().map(closed).collect();
         closed?.into_iter().min_by_key(|pause| pause.time)
     }
@@ -41,11 +41,15 @@ impl Worker {
         };
         let recipients = &work.handout.recipients;
         let wanted = u32::try_from(recipients.len()).unwrap_or(u32::MAX);
-        let granted = self.node.quotas.take(quota, wanted, &self.node.queue).await;
+        let granted = self
+            .parts
+            .quotas
+            .take(quota, wanted, &self.parts.queue)
+            .await;
         if granted == wanted {
             return Some((work, granted));
         }
-        let why = self.node.quotas.closed(quota);
+        let why = self.parts.quotas.closed(quota);
         let why = why.map(|pause| pause.text);
         let why = why.as_deref().unwrap_or(
             "the smart host takes a limited number of recipients a day (limits.recipientsPerDay), and few are left",
@@ -60,7 +64,7 @@ impl Worker {
         if work.is_delivered_in_part() {
             self.end_attempt(work, results, None);
         } else {
-            self.node.outcomes.leased().requeue(work.item);
+            self.parts.outcomes.leased().requeue(work.item);
             self.carry = Some((work, results));
         }
         None
@@ -72,7 +76,7 @@ impl Worker {
         let all = outcome.into_iter().flat_map(|outcome| &outcome.recipients);
         let may_have_it = all.filter(|one| one.verdict == Verdict::Delivered || one.ambiguous);
         let taken = u32::try_from(may_have_it.count()).unwrap_or(u32::MAX);
-        let quotas = &self.node.quotas;
+        let quotas = &self.parts.quotas;
         quotas.give_back(quota, admitted.saturating_sub(taken));
     }
 

@@ -21,9 +21,9 @@ impl Worker {
         (self.refused, self.judged) = (!of_us.is_empty(), !of_mail.is_empty());
         if self.judged && !self.is_slowed {
             if self.next_hop.succeeded(attempt::is_taken(outcome), now()) {
-                self.node.connect(&self.next_hop);
+                self.parts.connections.start(&self.next_hop);
             }
-            self.node.retry(self.next_hop.release());
+            self.parts.notices.retry(self.next_hop.release());
         }
     }
 
@@ -39,7 +39,9 @@ impl Worker {
     pub(super) fn hold_back(&mut self, (tenant, destination): (String, String)) {
         let pause = (self.next_hop).refused((&tenant, &destination), now(), rand::random());
         if let Some((pause, is_whole)) = pause {
-            self.node.say_busy(&self.next_hop, &destination, &pause);
+            self.parts
+                .dispatcher
+                .say_busy(&self.next_hop, &destination, &pause);
             if is_whole {
                 self.hand_back(&pause);
             }
@@ -51,7 +53,7 @@ impl Worker {
         let code = reply.map_or(0, |reply| reply.code);
         metrics::counter!("postroad_setup_refusals_total", "code" => code.to_string()).increment(1);
         if self.next_hop.complains(now()) {
-            let text = self.node.configured.log_addresses().of_reply(text, to);
+            let text = self.parts.configured.log_addresses().of_reply(text, to);
             tracing::warn!(
                 host = hop.host,
                 address = %hop.address,

@@ -1,0 +1,54 @@
+//! Counts a node's connections, and keeps them within its limit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use tokio::sync::mpsc;
+
+use crate::configured::Configured;
+use crate::next_hop::NextHopQueue;
+
+/// See the module.
+pub(crate) struct Connections {
+    open: AtomicU32,
+    /// A next hop waits because the node has all its connections: those without mail close.
+    pub(crate) starved: AtomicBool,
+    configured: Arc<Configured>,
+    /// A worker is started for each. The limit bounds the channel.
+    wanted: mpsc::UnboundedSender<Arc<NextHopQueue>>,
+}
+
+impl Connections {
+    pub(crate) fn new(
+        configured: Arc<Configured>,
+        wanted: mpsc::UnboundedSender<Arc<NextHopQueue>>,
+    ) -> Connections {
+        Connections {
+            open: AtomicU32::new(0),
+            starved: AtomicBool::new(false),
+            configured,
+            wanted,
+        }
+    }
+
+    pub(crate) fn count(&self) -> u32 {
+        self.open.load(Ordering::Relaxed)
+    }
+
+    /// Starts a connection that the next hop claimed; when the node has too many already, the next hop waits for one to end.
+    pub(crate) fn start(&self, next_hop: &Arc<NextHopQueue>) {
+        let limit = u32::try_from(self.configured.settings().connections).unwrap_or(u32::MAX);
+        if self.open.load(Ordering::Relaxed) >= limit {
+            self.starved.store(true, Ordering::Relaxed);
+            return next_hop.unclaim();
+        }
+        self.open.fetch_add(1, Ordering::Relaxed);
+        // The receiver lives as long as the node.
+        let _ = self.wanted.send(next_hop.clone());
+    }
+
+    /// A connection's task ended.
+    pub(crate) fn ended(&self) {
+        self.open.fetch_sub(1, Ordering::Relaxed);
+    }
+}

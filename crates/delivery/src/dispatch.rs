@@ -1,0 +1,184 @@
+//! Gives items whose route is known to the queues of their next hops, and starts connections for them.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use lease::{Pause, Stop};
+
+use crate::attempt::Work;
+use crate::clock::now;
+use crate::configured::Configured;
+use crate::connections::Connections;
+use crate::lifecycle::Lifecycle;
+use crate::lookup::Lookup;
+use crate::mutex::lock;
+use crate::next_hop::{Enqueued, NextHopQueue};
+use crate::next_hops::NextHops;
+use crate::notice::{LeaseNotice, Notices};
+use crate::outcomes::Outcomes;
+use crate::parking::Parking;
+use crate::resolve::RouteKey;
+use crate::route;
+use crate::site::Sites;
+
+/// See the module.
+pub(crate) struct Dispatcher {
+    pub(crate) configured: Arc<Configured>,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) notices: Notices,
+    pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) next_hops: Arc<NextHops>,
+    pub(crate) sites: Arc<Sites>,
+    pub(crate) lookup: Arc<Lookup>,
+    pub(crate) parking: Arc<Parking>,
+    pub(crate) connections: Arc<Connections>,
+    /// The mail that waits for the MX of its domain.
+    pub(crate) looking_up: Mutex<HashMap<String, Vec<Work>>>,
+    /// The queue's shards, between which a destination's window is divided.
+    pub(crate) shards: AtomicU32,
+}
+
+impl Dispatcher {
+    /// Gives an item to the next hop that `via` leads to.
+    pub(crate) fn route(self: &Arc<Self>, work: Work, via: RouteKey) {
+        let domain = match &via {
+            RouteKey::Mx(domain) if route::literal(domain).is_none() => domain,
+            _ => return self.enqueue_at(work, &self.next_hops.get(via)),
+        };
+        if let Some(site) = self.sites.fresh(domain, now()) {
+            return self.enqueue_at(work, &self.next_hops.get(RouteKey::Site(site)));
+        }
+        // It had no hosts lately. Its next connection looks again.
+        let own = self.next_hops.known(&via);
+        if let Some(next_hop) = own.filter(|_| self.sites.latest(domain).is_none()) {
+            return self.enqueue_at(work, &next_hop);
+        }
+        match lock(&self.looking_up).entry(domain.clone()) {
+            Entry::Occupied(waiting) => return waiting.into_mut().push(work),
+            Entry::Vacant(first) => first.insert(vec![work]),
+        };
+        self.lifecycle
+            .tasks
+            .spawn(self.clone().look_up(domain.clone()));
+    }
+
+    async fn look_up(self: Arc<Self>, domain: String) {
+        let next_hop = self.next_hop_of(&domain).await;
+        let waiting = lock(&self.looking_up).remove(&domain);
+        self.move_on(waiting.unwrap_or_default(), &next_hop);
+    }
+
+    /// Looks a domain up, and gives the next hop of its mail.
+    pub(crate) async fn next_hop_of(&self, domain: &str) -> Arc<NextHopQueue> {
+        let found = self
+            .lifecycle
+            .leaving
+            .run_until_cancelled(self.lookup.site_of(domain))
+            .await;
+        let Some(site) = found.flatten() else {
+            // The domain's own next hop knows what to make of any other answer. It never connects.
+            self.sites.forget(domain);
+            return self.next_hops.get(RouteKey::Mx(domain.to_owned()));
+        };
+        let next_hop = self.next_hops.get(RouteKey::Site(Arc::new(site)));
+        if let RouteKey::Site(site) = &next_hop.via {
+            self.sites.remember(domain, site.clone(), now());
+        }
+        next_hop
+    }
+
+    /// Gives an item back if it may still go by `via`. If its domain's demands have changed since it was routed, it moves on instead.
+    pub(crate) fn unless_superseded(&self, work: Work, via: &RouteKey) -> Option<Work> {
+        let RouteKey::Site(site) = via else {
+            return Some(work);
+        };
+        let Some(latest) = self.sites.superseding(&work.recipient_domain(), site) else {
+            return Some(work);
+        };
+        self.move_on(vec![work], &self.next_hops.get(RouteKey::Site(latest)));
+        None
+    }
+
+    pub(crate) fn move_on(&self, items: Vec<Work>, next_hop: &Arc<NextHopQueue>) {
+        for work in items {
+            if self.outcomes.admit(work.item) {
+                self.enqueue_at(work, next_hop);
+            }
+        }
+    }
+
+    fn enqueue_at(&self, work: Work, next_hop: &Arc<NextHopQueue>) {
+        let destination = work.destination();
+        let shards = self.shards.load(Ordering::Relaxed);
+        if let Some(items) = next_hop.news(destination, shards, now()) {
+            self.notices
+                .send(LeaseNotice::Window(destination.to_string(), items));
+        }
+        match next_hop.enqueue(work, now()) {
+            Enqueued::Waits => {}
+            Enqueued::Connect => self.connections.start(next_hop),
+            Enqueued::Dead(work, left) => {
+                self.say_busy(next_hop, work.destination(), &left);
+                self.put_off(next_hop, *work, &left);
+            }
+            Enqueued::Surplus(surplus) => self.parking.park(next_hop, *surplus),
+        }
+    }
+
+    /// A next hop is left alone and takes no item now: it goes back untried, and is not handed out before the pause is over. Where other
+    /// mail of its destination may go another way, it waits by itself, with the reason.
+    pub(crate) fn put_off(&self, next_hop: &NextHopQueue, work: Work, pause: &Pause) {
+        if !self.may_part(&next_hop.via) {
+            return self.outcomes.give_up(work.item, Stop::Fenced);
+        }
+        next_hop.hold(&work);
+        // RFC 3463 X.4.1: no answer from host.
+        self.outcomes.defer_untried(work, "4.4.1", &pause.text);
+    }
+
+    /// A destination's mail goes by a next hop that is left alone. The queue hears it only where none of it may go another way.
+    pub(crate) fn say_busy(&self, next_hop: &NextHopQueue, destination: &str, pause: &Pause) {
+        if !self.may_part(&next_hop.via) {
+            let destination = destination.to_owned();
+            self.notices
+                .send(LeaseNotice::Busy(destination, pause.clone()));
+        }
+    }
+
+    /// Mail for the same destination may go another way because of who sent it.
+    fn may_part(&self, via: &RouteKey) -> bool {
+        !matches!(via, RouteKey::Fixed(_)) && self.configured.routes_by_sender()
+    }
+
+    /// Several times a second, and when pauses change: moves mail between hand and queue, and starts what may start.
+    pub(crate) fn look_after(&self, now: Instant) {
+        if self.lifecycle.leaving.is_cancelled() {
+            // A connection that ends puts its item back.
+            self.hand_back();
+        }
+        // Those that are still starved say so again.
+        self.connections.starved.store(false, Ordering::Relaxed);
+        let active = self.next_hops.active.sweep(now);
+        for next_hop in &active {
+            for surplus in next_hop.trim(now) {
+                self.parking.park(next_hop, surplus);
+            }
+            (0..next_hop.kick(now)).for_each(|_| self.connections.start(next_hop));
+        }
+        if self.connections.starved.load(Ordering::Relaxed) {
+            active.iter().for_each(|next_hop| next_hop.wake_unused());
+        }
+        self.parking.wake_lanes(now);
+    }
+
+    /// Hands back all items that no connection has begun.
+    pub(crate) fn hand_back(&self) {
+        let next_hops = self.next_hops.all();
+        for work in next_hops.iter().flat_map(|next_hop| next_hop.drain()) {
+            self.outcomes.give_up(work.item, Stop::Fenced);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! What becomes of a leased item before it has a route: suppressions, returned mail, its reach, and its sender's smart host.
+
+use std::sync::Arc;
+
+use feedback::Disposition;
+use futures::FutureExt;
+use mail::Mailbox;
+use proto::{QueueClient, v1};
+use resource::Catalog;
+use suppression::Checker;
+
+use crate::attempt::Work;
+use crate::configured::Configured;
+use crate::declared::Declared;
+use crate::dispatch::Dispatcher;
+use crate::lifecycle::Lifecycle;
+use crate::outcomes::Outcomes;
+use crate::parking::Parking;
+use crate::reach::{self, Reached};
+use crate::returned::{Returned, feedback_address};
+use crate::{sender, suppress};
+
+/// See the module.
+pub(crate) struct Intake {
+    pub(crate) configured: Arc<Configured>,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) queue: QueueClient,
+    pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) suppressions: Arc<Checker>,
+    pub(crate) returned: Arc<Returned>,
+    pub(crate) declared: Arc<Declared>,
+    pub(crate) parking: Arc<Parking>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+}
+
+impl Intake {
+    /// Takes a leased item in. It is in the hand already.
+    pub(crate) fn enqueue(self: &Arc<Self>, mut work: Work) {
+        let lookups = suppress::screen(&self.suppressions, &work);
+        if lookups.is_empty() {
+            return self.enqueue_checked(work);
+        }
+        let intake = self.clone();
+        let check = async move {
+            // A node that leaves does not wait for the answer: `admit` hands the item back.
+            let lookup = suppress::apply(&intake.suppressions, &mut work, lookups);
+            intake.lifecycle.leaving.run_until_cancelled(lookup).await;
+            if !work.handout.recipients.is_empty() {
+                intake.enqueue_checked(work);
+            } else if intake.outcomes.admit(work.item) {
+                let results = std::mem::take(&mut work.decided);
+                intake.outcomes.finish(work, results, None);
+            }
+        };
+        self.lifecycle.spawn(check);
+    }
+
+    /// Routes an item whose open recipients are not suppressed.
+    fn enqueue_checked(self: &Arc<Self>, work: Work) {
+        if !self.outcomes.admit(work.item) {
+            return;
+        }
+        let Some(mut work) = self.divert_returned(work) else {
+            return;
+        };
+        let catalog = self.configured.catalog.borrow().clone();
+        self.declared.see(&work, catalog.as_deref());
+        let reached = catalog.map(|catalog| reach::within(&catalog, &mut work));
+        let destination = match reached {
+            Some(Reached::Nobody(results)) => return self.outcomes.finish(work, results, None),
+            Some(Reached::Elsewhere(domain)) => domain,
+            Some(Reached::Destination) | None => work.destination().to_owned(),
+        };
+        if !self.configured.routes_by_sender() || !sender::is_known(&work) {
+            return self.enqueue_from(work, &destination, None);
+        }
+        // The header is in hand, or has to be fetched: the others do not wait for that.
+        let is_here = !work.handout.body.is_empty();
+        let intake = self.clone();
+        let find = async move {
+            match sender::domain(&intake.queue, &work).await {
+                Ok(domain) => intake.enqueue_from(work, &destination, domain.as_deref()),
+                // RFC 3463 X.3.0: other mail system status.
+                Err(text) => intake.outcomes.defer_untried(work, "4.3.0", &text),
+            }
+        };
+        if is_here {
+            let _ = find.now_or_never();
+        } else {
+            self.lifecycle.spawn(find);
+        }
+    }
+
+    /// `domain`: whose mail it is, if anybody's.
+    fn enqueue_from(&self, work: Work, to: &str, domain: Option<&str>) {
+        if !self.outcomes.admit(work.item) {
+            return;
+        }
+        let arrived_ms = work.arrived_ms();
+        let via = self.configured.via(to, arrived_ms, work.tenant(), domain);
+        if let Some(work) = self.parking.unless_paused(work) {
+            self.dispatcher.route(work, via);
+        }
+    }
+
+    /// Takes over an item to a feedback address, and gives any other item back.
+    fn divert_returned(self: &Arc<Self>, work: Work) -> Option<Work> {
+        let catalog = self.configured.catalog.borrow().clone();
+        let address = catalog
+            .as_ref()
+            .and_then(|catalog| feedback_address(catalog, &work));
+        let (Some(catalog), Some(address)) = (catalog, address) else {
+            return Some(work);
+        };
+        let intake = self.clone();
+        let task = async move {
+            let disposition = intake.returned.read(&catalog, &work, &address).await;
+            match disposition {
+                Ok(Disposition::Forward(sender)) => {
+                    intake.forward_returned(&catalog, work, &sender)
+                }
+                Ok(Disposition::Consume(text)) => {
+                    let results = work.all(&v1::RecipientResult {
+                        verdict: v1::Verdict::Delivered.into(),
+                        enhanced: "2.0.0".into(),
+                        text: text.into(),
+                        ..Default::default()
+                    });
+                    intake.outcomes.finish(work, results, None);
+                }
+                // RFC 3463 X.3.0: other mail system status.
+                Err(text) => intake.outcomes.defer_untried(work, "4.3.0", &text),
+            }
+        };
+        self.lifecycle.spawn(task);
+        None
+    }
+
+    /// The item keeps its destination, by which the queue paces it, and goes to the next hop of the sender's domain.
+    fn forward_returned(&self, catalog: &Catalog, mut work: Work, sender: &Mailbox) {
+        for recipient in &mut work.handout.recipients {
+            recipient.address = sender.to_string();
+            recipient.dsn = None;
+        }
+        match reach::within(catalog, &mut work) {
+            Reached::Nobody(results) => self.outcomes.finish(work, results, None),
+            Reached::Elsewhere(domain) => self.enqueue_from(work, &domain, None),
+            Reached::Destination => self.enqueue_from(work, sender.destination().as_str(), None),
+        }
+    }
+}
