@@ -18,9 +18,9 @@ pub fn body_digest(message: &v1::HandoutMessage) -> Option<BodyDigest> {
     Some(BodyDigest { head, content })
 }
 
-impl From<&Head> for v1::HeadFacts {
-    fn from(head: &Head) -> v1::HeadFacts {
-        v1::HeadFacts {
+impl From<&Head> for v1::HeadDigest {
+    fn from(head: &Head) -> v1::HeadDigest {
+        v1::HeadDigest {
             size: head.size,
             digest: Bytes::copy_from_slice(&head.digest.0),
         }

@@ -30,13 +30,13 @@ use tokio::task::JoinHandle;
 pub use crate::append_core::CHUNK_BYTES_MAX;
 pub(crate) use crate::append_core::Outcome;
 use crate::append_core::{Outgoing, PARTS_SINCE, Place, chunk_refused, outcome};
-use crate::append_facts::{self, Needs};
+use crate::append_request::{self, Needs};
 use crate::chunk_sizes::ChunkSizes;
 use crate::held::Holdable;
 use crate::inspect::Inspection;
 use crate::memory::{Memory, Share};
 use crate::submitted::Header;
-use crate::tls::TlsFacts;
+use crate::tls::NegotiatedTls;
 
 /// A chunk that is too small to be sent for its age waits so many times longer: eight minutes, before the queue takes the
 /// upload for abandoned after ten.
@@ -61,7 +61,7 @@ pub(crate) struct Client {
     pub protocol: Protocol,
     pub listener: Arc<str>,
     /// `None`: it came in clear.
-    pub tls: Option<TlsFacts>,
+    pub tls: Option<NegotiatedTls>,
     /// What we called ourselves to it: that stands in the trace header too.
     pub greeted_by: Arc<str>,
     /// It may relay: its mail is put in order.
@@ -362,13 +362,13 @@ impl Incoming {
         let header = &commit.header;
         let needs = Needs::of(commit, self.outgoing.trace_is_ascii());
         let (envelope, admissions) = (&self.envelope, &self.admissions);
-        let mut facts = append_facts::message(id, envelope, needs, admissions, rand::random());
+        let mut facts = append_request::message(id, envelope, needs, admissions, rand::random());
         facts.header_size = (self.outgoing.trace_bytes() + header.size) as u32;
         facts.arrived_ms = self.arrived_ms;
         facts.priority = priority.into();
         let origin = facts.origin.take().unwrap_or_default();
         let node = &self.appender.node;
-        facts.origin = Some(append_facts::origin(origin, &self.client, header, node));
+        facts.origin = Some(append_request::origin(origin, &self.client, header, node));
         facts
     }
 }

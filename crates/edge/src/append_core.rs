@@ -9,9 +9,9 @@ use mail::trace::Received;
 use mail::{Digest, Digester, Reply, Ulid};
 use proto::client::AppendResult;
 use proto::v1::append_request::What;
-use proto::v1::{AppendAbandon, AppendChunk, AppendMessage, HeadFacts, MessageFacts};
+use proto::v1::{AppendAbandon, AppendChunk, AppendMessage, HeadDigest, MessageFacts};
 
-pub use crate::append_facts::{Needs, message};
+pub use crate::append_request::{Needs, message};
 
 /// Octets of one chunk, and of the largest body that goes as a whole (queue.proto, AppendChunk).
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
@@ -167,7 +167,7 @@ impl Outgoing {
     pub fn finish(&self, mut facts: MessageFacts, content: Bytes) -> What {
         let head = self.head.as_deref().unwrap_or_default();
         if !head.is_empty() {
-            facts.head = Some(HeadFacts {
+            facts.head = Some(HeadDigest {
                 size: head.len() as u32,
                 digest: Bytes::copy_from_slice(&Digest::of(head).0),
             });

@@ -1,6 +1,6 @@
 //! The header block of mail that is inspected: where it ends, and the results in it that claim to be ours. Pure.
 
-use mail::header::{HeaderFacts, HeaderScanner, field_name};
+use mail::header::{HeaderScanner, HeaderSummary, field_name};
 use mail::limits::HEADER_BYTES_MAX;
 use memchr::{memchr, memmem, memrchr};
 
@@ -27,7 +27,7 @@ pub(crate) fn end_of_header(content: &mut Vec<u8>, searched: usize) -> Option<us
     }
     // So many octets of fields are refused, so a text has begun without an empty line.
     let lines = memrchr(b'\n', content).map_or(0, |at| at + 1);
-    let fields = facts(&content[..lines]).size;
+    let fields = summary(&content[..lines]).size;
     Some(end_at(content, fields))
 }
 
@@ -78,7 +78,7 @@ fn is_forged(field: &[u8], id: &str) -> bool {
 }
 
 /// What a block says that was changed after the session had read it.
-pub(crate) fn facts(block: &[u8]) -> HeaderFacts {
+pub(crate) fn summary(block: &[u8]) -> HeaderSummary {
     let mut scanner = HeaderScanner::new(usize::MAX);
     // Nothing is above that limit.
     let _ = scanner.push(block);

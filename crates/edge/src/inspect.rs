@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mail::Reply;
-use mail::header::HeaderFacts;
+use mail::header::HeaderSummary;
 use verify::Verification;
 
 use crate::append::{Incoming, unix_millis};
@@ -33,7 +33,7 @@ pub(crate) struct Inspection {
     /// What has not gone on to the queue; `None`: content streams.
     pub held: Option<Held>,
     /// What the header block says, if it was changed.
-    pub header: Option<HeaderFacts>,
+    pub header: Option<HeaderSummary>,
     in_body: bool,
     holds_all: bool,
 }
@@ -58,7 +58,7 @@ impl Inspection {
             return came <= HEADER_BYTES_FREE || held.cover(came).await;
         };
         if held.content.len() != came {
-            self.header = Some(forged::facts(&held.content[..end]));
+            self.header = Some(forged::summary(&held.content[..end]));
         }
         self.header_came(end);
         true
@@ -84,7 +84,7 @@ impl Inspection {
             && let Some((kept, removed)) = forged::without_forged(block, &self.plan.id)
         {
             metrics::counter!("postroad_forged_results_total").increment(removed);
-            self.header = Some(forged::facts(&kept));
+            self.header = Some(forged::summary(&kept));
             held.content.splice(..end, kept);
         }
     }

@@ -30,7 +30,7 @@ use verify::Verifier;
 
 mod append;
 pub mod append_core;
-mod append_facts;
+mod append_request;
 mod block_lists;
 mod call_forward;
 mod certificates;

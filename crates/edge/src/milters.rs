@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use memchr::memmem;
-use milter::{Address, Facts, Filtered, Milter, OnFailure};
+use milter::{Address, Filtered, Milter, OnFailure, SessionInfo};
 use resource::{MilterAddress, MilterFailure, MilterSettings};
 
 use crate::forged;
@@ -39,11 +39,11 @@ impl Milters {
     pub async fn filter(
         &self,
         chain: &[Milter],
-        facts: &Facts<'_>,
+        session: &SessionInfo<'_>,
         content: Bytes,
         bytes_max: u64,
     ) -> Filtered {
-        let filtered = milter::filter(chain, facts, content, bytes_max).await;
+        let filtered = milter::filter(chain, session, content, bytes_max).await;
         for run in &filtered.runs {
             let milter = run.name.as_str();
             metrics::counter!("postroad_milter_verdicts_total", "milter" => milter.to_owned(), "verdict" => run.word())

@@ -19,14 +19,14 @@ use tokio_util::either::Either;
 use verify::Verification;
 
 use crate::append::Incoming;
-use crate::append_facts::Room;
+use crate::append_request::Room;
 use crate::block_lists::Listed;
 use crate::client::{Origin, Who};
 use crate::log::Log;
 use crate::node::Node;
 use crate::proxy;
 use crate::quota::Counted;
-use crate::tls::{self, TlsFacts};
+use crate::tls::{self, NegotiatedTls};
 
 mod checks;
 mod decide;
@@ -46,7 +46,7 @@ type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 pub(crate) struct Conversation {
     node: Arc<Node>,
     socket: Wire,
-    tls: Option<TlsFacts>,
+    tls: Option<NegotiatedTls>,
     who: Who,
     /// What is declared of the port that the client came to.
     listener: Arc<ListenerSettings>,
@@ -111,13 +111,13 @@ impl Conversation {
     pub fn over_tls(
         node: Arc<Node>,
         socket: Box<TlsStream<TcpStream>>,
-        tls: TlsFacts,
+        tls: NegotiatedTls,
         who: Who,
     ) -> Conversation {
         Conversation::with(node, Either::Right(socket), Some(tls), who)
     }
 
-    fn with(node: Arc<Node>, socket: Wire, tls: Option<TlsFacts>, who: Who) -> Conversation {
+    fn with(node: Arc<Node>, socket: Wire, tls: Option<NegotiatedTls>, who: Who) -> Conversation {
         let client = policy::Client {
             listener: node.listener(&who),
             address: node.own_address(&who),

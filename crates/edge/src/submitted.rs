@@ -1,6 +1,6 @@
 //! Mail of clients that may relay: its header is put in order on the way in (RFC 6409 section 8).
 
-use mail::header::HeaderFacts;
+use mail::header::HeaderSummary;
 use mail::submission::{Missing, Submission, SubmittedHeader};
 use mail::{Envelope, Mailbox, ReversePath, Ulid, author};
 
@@ -14,7 +14,7 @@ pub(crate) enum Header {
     /// It is being collected.
     Collecting(Box<SubmittedHeader>),
     /// It went on, says this, and names these authors.
-    Repaired(HeaderFacts, Vec<Option<Mailbox>>),
+    Repaired(HeaderSummary, Vec<Option<Mailbox>>),
 }
 
 impl Header {
@@ -47,7 +47,7 @@ impl Incoming {
     }
 
     /// All content came: corrects what was read of its header, and gives its authors (see [`author::of_header`]) if it may be repaired.
-    pub async fn end_header(&mut self, facts: &mut HeaderFacts) -> Vec<Option<Mailbox>> {
+    pub async fn end_header(&mut self, summary: &mut HeaderSummary) -> Vec<Option<Mailbox>> {
         let mut header = std::mem::replace(&mut self.header, Header::AsItIs);
         if let Header::Collecting(open) = header {
             self.go_on(open.finish()).await;
@@ -56,7 +56,7 @@ impl Incoming {
         let Header::Repaired(read, authors) = header else {
             return Vec::new();
         };
-        *facts = read;
+        *summary = read;
         authors
     }
 

@@ -15,7 +15,7 @@ use crate::certificates::Certificates;
 
 /// What a TLS session is, for trace headers and logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TlsFacts {
+pub(crate) struct NegotiatedTls {
     /// `TLSv1.3`.
     pub version: &'static str,
     /// As IANA calls it: `TLS_AES_256_GCM_SHA384`.
@@ -40,7 +40,7 @@ pub(crate) async fn accept(
     config: Arc<ServerConfig>,
     socket: TcpStream,
     patience: Duration,
-) -> io::Result<(Box<TlsStream<TcpStream>>, TlsFacts)> {
+) -> io::Result<(Box<TlsStream<TcpStream>>, NegotiatedTls)> {
     let shaken = timeout(patience, TlsAcceptor::from(config).accept(socket)).await;
     let shaken = shaken.unwrap_or_else(|_| {
         let text = format!("no TLS handshake within {patience:?}");
@@ -54,7 +54,7 @@ pub(crate) async fn accept(
     Ok((Box::new(stream), facts))
 }
 
-fn facts(connection: &rustls::ServerConnection) -> TlsFacts {
+fn facts(connection: &rustls::ServerConnection) -> NegotiatedTls {
     let version = match connection.protocol_version() {
         Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2",
         Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3",
@@ -62,7 +62,7 @@ fn facts(connection: &rustls::ServerConnection) -> TlsFacts {
     };
     let suite = connection.negotiated_cipher_suite();
     let cipher = suite.and_then(|suite| suite.suite().as_str().map(str::to_owned));
-    TlsFacts {
+    NegotiatedTls {
         version,
         cipher: cipher.unwrap_or_default().replace("TLS13_", "TLS_"),
     }

@@ -7,7 +7,7 @@ use crate::reply::cut;
 
 /// What a header block says.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct HeaderFacts {
+pub struct HeaderSummary {
     /// Octets of the block with its empty line.
     pub size: usize,
     /// `Received` fields.
@@ -34,7 +34,7 @@ pub struct HeaderTooLarge(pub usize);
 pub struct HeaderScanner {
     /// Octets that the block may have.
     bytes_max: usize,
-    facts: HeaderFacts,
+    summary: HeaderSummary,
     /// The present line as far as it came, cut at [`FIELD_BYTES_MAX`].
     line: Vec<u8>,
     /// Octets of the present line, uncut.
@@ -64,7 +64,7 @@ impl HeaderScanner {
     pub fn new(bytes_max: usize) -> HeaderScanner {
         HeaderScanner {
             bytes_max,
-            facts: HeaderFacts::default(),
+            summary: HeaderSummary::default(),
             line: Vec::new(),
             line_bytes: 0,
             line_eight_bit: false,
@@ -92,7 +92,7 @@ impl HeaderScanner {
                     self.finish_line(&line);
                 }
             }
-            let too_large = self.facts.size + self.line_bytes > self.bytes_max;
+            let too_large = self.summary.size + self.line_bytes > self.bytes_max;
             if too_large && !self.done && self.is_of_the_block() {
                 return Err(HeaderTooLarge(self.bytes_max));
             }
@@ -103,29 +103,33 @@ impl HeaderScanner {
 
     /// `Received` fields so far.
     pub fn received(&self) -> u32 {
-        self.facts.received
+        self.summary.received
     }
 
     /// What was found; the block ends with the content if it did not end before.
-    pub fn finish(mut self) -> HeaderFacts {
+    pub fn finish(mut self) -> HeaderSummary {
         if !self.done && self.line_bytes > 0 {
             let line = std::mem::take(&mut self.line);
             self.finish_line(&line);
         }
-        let facts = &mut self.facts;
-        for text in [&mut facts.message_id, &mut facts.from, &mut facts.subject]
-            .into_iter()
-            .flatten()
+        let summary = &mut self.summary;
+        for text in [
+            &mut summary.message_id,
+            &mut summary.from,
+            &mut summary.subject,
+        ]
+        .into_iter()
+        .flatten()
         {
             // They go into the queue's rows, into logs and on terminals.
             *text = text
                 .trim()
                 .replace(|c: char| c.is_control() && c != '\t', "?");
         }
-        if let Some(id) = &mut self.facts.message_id {
+        if let Some(id) = &mut self.summary.message_id {
             id.truncate(cut(id, MESSAGE_ID_BYTES_MAX).len());
         }
-        self.facts
+        self.summary
     }
 
     /// Whether the present line, if there is one, is the block's, however it goes on. One that is no field ends the block, and
@@ -135,7 +139,7 @@ impl HeaderScanner {
     }
 
     fn is_folded(&self, line: &[u8]) -> bool {
-        matches!(line.first(), Some(b' ' | b'\t')) && self.facts.size > 0
+        matches!(line.first(), Some(b' ' | b'\t')) && self.summary.size > 0
     }
 
     /// A whole line, with its end, perhaps cut.
@@ -151,8 +155,8 @@ impl HeaderScanner {
             self.done = true;
             return;
         }
-        self.facts.size += bytes;
-        self.facts.eight_bit |= eight_bit;
+        self.summary.size += bytes;
+        self.summary.eight_bit |= eight_bit;
         self.done = blank;
         if folded {
             self.fold(text);
@@ -165,9 +169,9 @@ impl HeaderScanner {
         self.open = None;
         let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
         if is("received") {
-            self.facts.received += 1;
+            self.summary.received += 1;
         } else if is("date") {
-            self.facts.has_date = true;
+            self.summary.has_date = true;
         } else if is("message-id") {
             self.open(Field::MessageId, rest);
         } else if is("from") {
@@ -200,9 +204,9 @@ impl HeaderScanner {
 
     fn value(&mut self, field: Field) -> &mut Option<String> {
         match field {
-            Field::MessageId => &mut self.facts.message_id,
-            Field::From => &mut self.facts.from,
-            Field::Subject => &mut self.facts.subject,
+            Field::MessageId => &mut self.summary.message_id,
+            Field::From => &mut self.summary.from,
+            Field::Subject => &mut self.summary.subject,
         }
     }
 }
@@ -217,7 +221,7 @@ pub fn field_name(line: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    fn scan(text: &str) -> HeaderFacts {
+    fn scan(text: &str) -> HeaderSummary {
         let mut scanner = HeaderScanner::default();
         scanner.push(text.as_bytes()).unwrap();
         let whole = scanner.finish();
@@ -231,22 +235,22 @@ mod tests {
     fn values_are_unfolded_and_the_first_of_a_name_counts() {
         let header = "RECEIVED: a\r\nreceived : b\r\n c\r\nMessage-ID:\r\n <1@x>\r\nmessage-id: <2@x>\r\n more\r\n\
                       From: A\r\n\t<a@b>\r\nDate: now\r\nSubject: hi\r\n\r\n";
-        let facts = scan(&format!("{header}Received: no\r\n"));
+        let summary = scan(&format!("{header}Received: no\r\n"));
         assert_eq!(
-            (facts.size, facts.received, facts.has_date),
+            (summary.size, summary.received, summary.has_date),
             (header.len(), 2, true)
         );
-        assert_eq!(facts.message_id.as_deref(), Some("<1@x>"));
-        assert_eq!(facts.from.as_deref(), Some("A <a@b>"));
-        assert_eq!(facts.subject.as_deref(), Some("hi"));
+        assert_eq!(summary.message_id.as_deref(), Some("<1@x>"));
+        assert_eq!(summary.from.as_deref(), Some("A <a@b>"));
+        assert_eq!(summary.subject.as_deref(), Some("hi"));
     }
 
     /// The queue refuses texts with NUL, so mail with one in its Message-ID got 451 for ever.
     #[test]
     fn values_hold_no_control_characters() {
-        let facts = scan("Message-ID: <a\0b\x1b[2J@x>\r\nFrom: A\t<a@b>\r\n\r\n");
-        assert_eq!(facts.message_id.as_deref(), Some("<a?b?[2J@x>"));
-        assert_eq!(facts.from.as_deref(), Some("A\t<a@b>"));
+        let summary = scan("Message-ID: <a\0b\x1b[2J@x>\r\nFrom: A\t<a@b>\r\n\r\n");
+        assert_eq!(summary.message_id.as_deref(), Some("<a?b?[2J@x>"));
+        assert_eq!(summary.from.as_deref(), Some("A\t<a@b>"));
     }
 
     #[test]
@@ -284,8 +288,8 @@ mod tests {
 
     #[test]
     fn long_values_are_cut_and_long_blocks_refused() {
-        let facts = scan(&format!("Message-ID: <{}>\r\n\r\n", "é".repeat(2000)));
-        let id = facts.message_id.unwrap();
+        let summary = scan(&format!("Message-ID: <{}>\r\n\r\n", "é".repeat(2000)));
+        let id = summary.message_id.unwrap();
         assert!(id.len() <= MESSAGE_ID_BYTES_MAX && id.starts_with("<é"));
         let mut scanner = HeaderScanner::default();
         let line = [b"x: ".as_slice(), &[b'y'; 1000]].concat();

@@ -5,7 +5,7 @@
 
 use memchr::memchr;
 
-use crate::header::{HeaderFacts, HeaderScanner, field_name};
+use crate::header::{HeaderScanner, HeaderSummary, field_name};
 use crate::limits::{FIELD_BYTES_MAX, HEADER_BYTES_MAX};
 use crate::mbox::is_mbox_line;
 
@@ -61,7 +61,7 @@ pub struct Submission {
     /// The block, and what came of the text behind it.
     pub content: Vec<u8>,
     /// What the block says.
-    pub header: HeaderFacts,
+    pub header: HeaderSummary,
 }
 
 impl SubmittedHeader {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::conversation::{Conversation, Decision, Next};
 use crate::limits::CHAIN_TIME_MAX;
 use crate::message::Message;
-use crate::types::{Address, Error, Facts, Filtered, Milter, OnFailure, Run, Verdict};
+use crate::types::{Address, Error, Filtered, Milter, OnFailure, Run, SessionInfo, Verdict};
 
 /// Octets that one read takes: all changes to a header of common size.
 const READ_BYTES: usize = 16 * 1024;
@@ -22,7 +22,7 @@ const READ_BYTES: usize = 16 * 1024;
 /// `content` has CRLF line ends, and lacks our own `Received` field, which filters do not expect. A new body may have `bytes_max` octets.
 pub async fn filter(
     chain: &[Milter],
-    facts: &Facts<'_>,
+    session: &SessionInfo<'_>,
     content: Bytes,
     bytes_max: u64,
 ) -> Filtered {
@@ -35,7 +35,7 @@ pub async fn filter(
     };
     for milter in chain {
         let began = Instant::now();
-        let conversation = Conversation::new(facts, &filtered.message, bytes_max);
+        let conversation = Conversation::new(session, &filtered.message, bytes_max);
         let decision = ask(milter, conversation, Deadline::new(milter, end)).await;
         let result = decision.and_then(|decision| filtered.obey(decision, bytes_max));
         let verdict = meaning(milter, &result);

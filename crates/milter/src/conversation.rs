@@ -7,7 +7,7 @@ use crate::limits::{BODY_PACKET_BYTES_MAX, FIELD_BYTES_MAX, HEADER_CHANGES_BYTES
 use crate::message::{Change, Message};
 use crate::packet::{self, Response, option};
 use crate::refusal;
-use crate::types::{Error, Facts, Verdict};
+use crate::types::{Error, SessionInfo, Verdict};
 
 mod steps;
 
@@ -20,7 +20,7 @@ const VERSION_MAX: u32 = 6;
 /// A conversation with a milter. Call [`Conversation::drain`] until it gives [`Next::Done`] or an error.
 #[derive(Debug)]
 pub struct Conversation<'a> {
-    facts: &'a Facts<'a>,
+    session: &'a SessionInfo<'a>,
     message: &'a Message,
     body_bytes_max: u64,
     /// The step that is sent next, or whose reply is awaited.
@@ -65,9 +65,9 @@ impl<'a> Conversation<'a> {
     pub const QUIT: &'static [u8] = b"\0\0\0\x01Q";
 
     /// A new body may have `body_bytes_max` octets.
-    pub fn new(facts: &'a Facts<'a>, message: &'a Message, body_bytes_max: u64) -> Self {
+    pub fn new(session: &'a SessionInfo<'a>, message: &'a Message, body_bytes_max: u64) -> Self {
         Conversation {
-            facts,
+            session,
             message,
             body_bytes_max,
             step: Step::Negotiate,
@@ -211,7 +211,7 @@ impl<'a> Conversation<'a> {
 
     /// The one reply that is left refuses all recipients (RFC 5321 section 4.2.5), so the sender is told for whose sake.
     fn refused(&self, reply: Reply) -> Verdict {
-        let recipients = &self.facts.envelope.recipients;
+        let recipients = &self.session.envelope.recipients;
         Verdict::Refuse(match self.step {
             Step::Rcpt(number) if recipients.len() > 1 => {
                 let recipient = refusal::printable(recipients[number].to_string().as_bytes());

@@ -1,9 +1,9 @@
-//! Macros: named facts that go before a step, under the names that Sendmail gave them.
+//! Macros: named values that go before a step, under the names that Sendmail gave them.
 
 use mail::Mailbox;
 
 use crate::packet;
-use crate::types::Facts;
+use crate::types::SessionInfo;
 
 /// The steps that have macros, with the numbers by which a milter asks for its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,14 +37,14 @@ pub(crate) fn write(
     out: &mut Vec<u8>,
     letter: u8,
     names: &str,
-    facts: &Facts<'_>,
+    session: &SessionInfo<'_>,
     recipient: Option<&Mailbox>,
 ) {
     let mut known: Vec<(&str, String)> = Vec::new();
     for name in names.split([' ', ',', '\t']) {
         let bare = name.strip_prefix('{').and_then(|n| n.strip_suffix('}'));
         if known.iter().all(|(other, _)| *other != name)
-            && let Some(value) = value(bare.unwrap_or(name), facts, recipient)
+            && let Some(value) = value(bare.unwrap_or(name), session, recipient)
         {
             known.push((name, value));
         }
@@ -61,23 +61,23 @@ pub(crate) fn write(
     });
 }
 
-fn value(name: &str, facts: &Facts<'_>, recipient: Option<&Mailbox>) -> Option<String> {
-    let sender = facts.envelope.return_path.mailbox();
-    let client_name = facts.client_name.unwrap_or("unknown");
+fn value(name: &str, session: &SessionInfo<'_>, recipient: Option<&Mailbox>) -> Option<String> {
+    let sender = session.envelope.return_path.mailbox();
+    let client_name = session.client_name.unwrap_or("unknown");
     Some(match name {
-        "j" => facts.hostname.into(),
+        "j" => session.hostname.into(),
         "v" => "Postroad".into(),
-        "i" => facts.queue_id.into(),
-        "_" => format!("{client_name} [{}]", facts.client.ip()),
-        "daemon_name" => facts.listener.into(),
-        "client_addr" => facts.client.ip().to_string(),
-        "client_port" => facts.client.port().to_string(),
+        "i" => session.queue_id.into(),
+        "_" => format!("{client_name} [{}]", session.client.ip()),
+        "daemon_name" => session.listener.into(),
+        "client_addr" => session.client.ip().to_string(),
+        "client_port" => session.client.port().to_string(),
         "client_name" | "client_ptr" => client_name.into(),
-        "client_resolve" => facts.client_name.and(Some("OK"))?.into(),
-        "tls_version" => facts.tls?.0.into(),
-        "cipher" => facts.tls?.1.into(),
-        "auth_authen" => facts.login?.0.into(),
-        "auth_type" => Some(facts.login?.1).filter(|it| !it.is_empty())?.into(),
+        "client_resolve" => session.client_name.and(Some("OK"))?.into(),
+        "tls_version" => session.tls?.0.into(),
+        "cipher" => session.tls?.1.into(),
+        "auth_authen" => session.login?.0.into(),
+        "auth_type" => Some(session.login?.1).filter(|it| !it.is_empty())?.into(),
         "mail_addr" => sender.map(String::from).unwrap_or_default(),
         "mail_host" => sender?.host().to_string(),
         "mail_mailer" => "smtp".into(),

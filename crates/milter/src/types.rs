@@ -67,7 +67,7 @@ pub struct Milter {
 
 /// The SMTP session that brought a message.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
+pub struct SessionInfo<'a> {
     /// Our own name.
     pub hostname: &'a str,
     /// The name of the listener that the client came to.

@@ -47,7 +47,7 @@ use auth::Login;
 use chunks::Chunk;
 use content::Content;
 pub use refused::Refused;
-pub use types::{Answer, AuthOffer, Commit, Config, MailFacts, Output, Question, StartTls};
+pub use types::{Answer, AuthOffer, Commit, Config, MailCommand, Output, Question, StartTls};
 
 /// One SMTP session with a client.
 pub struct Session {
@@ -116,7 +116,7 @@ enum State {
 #[derive(Debug)]
 enum Asked {
     Login(Box<Login>),
-    Mail(MailFacts),
+    Mail(MailCommand),
     Rcpt(Mailbox, RecipientDsn),
     Data,
     FirstChunk(Chunk),

@@ -249,13 +249,13 @@ pub struct MessageFacts {
     ///
     /// `digest` is then of what follows the head
     #[prost(message, optional, tag = "16")]
-    pub head: ::core::option::Option<HeadFacts>,
+    pub head: ::core::option::Option<HeadDigest>,
     #[prost(message, optional, tag = "17")]
     pub dsn: ::core::option::Option<MessageDsn>,
 }
 /// The first octets of the body: the fields that the relay added. Of a body in chunks they are the data of the Append.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HeadFacts {
+pub struct HeadDigest {
     #[prost(uint32, tag = "1")]
     pub size: u32,
     /// xxh3-128, 16 bytes
@@ -1364,7 +1364,7 @@ pub struct HandoutMessage {
     pub is_report: bool,
     /// as in MessageFacts
     #[prost(message, optional, tag = "14")]
-    pub head: ::core::option::Option<HeadFacts>,
+    pub head: ::core::option::Option<HeadDigest>,
     #[prost(message, optional, tag = "15")]
     pub dsn: ::core::option::Option<MessageDsn>,
 }

@@ -153,7 +153,7 @@ impl Conversation {
         content.reserve_exact(fields.len());
         content.splice(..0, fields.bytes());
         let account = self.client().account;
-        let facts = milter::Facts {
+        let session = milter::SessionInfo {
             hostname: &self.hostname,
             listener: &self.listener.name,
             queue_id: &id.to_string(),
@@ -165,7 +165,7 @@ impl Conversation {
             envelope: &commit.envelope,
         };
         let (milters, bytes_max) = (&self.node.milters, self.message_bytes_max);
-        let filtered = milters.filter(&plan.milters, &facts, content.into(), bytes_max);
+        let filtered = milters.filter(&plan.milters, &session, content.into(), bytes_max);
         let filtered = filtered.await;
         let decisive = filtered.runs.iter().rfind(|run| run.word() != "accept");
         findings.milter = decisive.map(|run| format!("{}: {}", run.name, run.word()));
@@ -188,7 +188,7 @@ impl Conversation {
             incoming.prepend(fields.as_bytes());
         }
         let header = rest.as_deref().unwrap_or(&header[..]);
-        commit.header = forged::facts(header);
+        commit.header = forged::summary(header);
         if filtered.changed {
             commit.eight_bit = !header.is_ascii() || !body.is_ascii();
         }

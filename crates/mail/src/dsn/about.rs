@@ -17,13 +17,13 @@ impl About {
         if scanner.push(header).is_err() {
             return About::default();
         }
-        let facts = scanner.finish();
+        let summary = scanner.finish();
         let fits =
             |text: &String| !text.is_empty() && text.bytes().all(|b| (b' '..127).contains(&b));
         let is_id = |id: &String| id.starts_with('<') && id.ends_with('>') && !id.contains(' ');
         About {
-            subject: facts.subject.as_deref().and_then(repeated),
-            message_id: facts.message_id.filter(fits).filter(is_id),
+            subject: summary.subject.as_deref().and_then(repeated),
+            message_id: summary.message_id.filter(fits).filter(is_id),
         }
     }
 }

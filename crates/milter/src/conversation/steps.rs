@@ -83,7 +83,7 @@ impl Conversation<'_> {
 
     fn exists(&self, step: Step) -> bool {
         match step {
-            Step::Rcpt(number) => number < self.facts.envelope.recipients.len(),
+            Step::Rcpt(number) => number < self.session.envelope.recipients.len(),
             Step::Field(at) => self.message.field_at(at).is_some(),
             Step::Body(at) => at < self.message.body().len(),
             _ => true,
@@ -125,31 +125,31 @@ impl Conversation<'_> {
         let own = self.macros.iter().find(|(of, _)| *of == stage as u32);
         let own = own.and_then(|(_, names)| str::from_utf8(names).ok());
         let recipient = match self.step {
-            Step::Rcpt(number) => self.facts.envelope.recipients.get(number),
+            Step::Rcpt(number) => self.session.envelope.recipients.get(number),
             _ => None,
         };
         let names = own.unwrap_or(stage.usual());
-        macros::write(out, letter, names, self.facts, recipient);
+        macros::write(out, letter, names, self.session, recipient);
     }
 
     fn write_data(&self, out: &mut Vec<u8>) {
-        let (facts, envelope) = (self.facts, self.facts.envelope);
+        let (session, envelope) = (self.session, self.session.envelope);
         match self.step {
             Step::Negotiate => {
                 let numbers = [VERSION_MAX, action::OFFERED, option::OFFERED];
                 out.extend(numbers.into_iter().flat_map(u32::to_be_bytes));
             }
             Step::Connect => {
-                let address = facts.client.ip();
-                match facts.client_name {
+                let address = session.client.ip();
+                match session.client_name {
                     Some(name) => string(out, name),
                     None => string(out, format!("[{address}]")),
                 }
                 out.push(if address.is_ipv4() { b'4' } else { b'6' });
-                out.extend(facts.client.port().to_be_bytes());
+                out.extend(session.client.port().to_be_bytes());
                 string(out, address.to_string());
             }
-            Step::Helo => string(out, facts.helo),
+            Step::Helo => string(out, session.helo),
             Step::Mail => {
                 string(out, format!("<{}>", envelope.return_path));
                 if envelope.eight_bit {

@@ -8,7 +8,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::scripted::{CONTENT, Script, envelope, facts, negotiation, numbered, packet, text};
+use crate::scripted::{CONTENT, Script, envelope, negotiation, numbered, packet, session, text};
 
 /// The letters of what was heard, without macros.
 fn steps(heard: &[String]) -> String {
@@ -197,8 +197,8 @@ async fn one_refused_recipient_refuses_the_message_and_is_named() {
 /// How a conversation ends that gets this input in such pieces; `None`: it waits for more.
 fn ending(input: &[u8], piece: usize) -> Option<String> {
     let (envelope, message) = (envelope(), Message::new(Bytes::from(CONTENT)));
-    let facts = facts(&envelope);
-    let mut conversation = Conversation::new(&facts, &message, 100);
+    let session = session(&envelope);
+    let mut conversation = Conversation::new(&session, &message, 100);
     let mut pieces = input.chunks(piece);
     loop {
         match conversation.drain() {

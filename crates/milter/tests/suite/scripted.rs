@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mail::{Envelope, Mailbox, ReversePath};
-use milter::{Address, Facts, Filtered, Milter, OnFailure};
+use milter::{Address, Filtered, Milter, OnFailure, SessionInfo};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -112,8 +112,8 @@ pub fn envelope() -> Envelope {
     envelope
 }
 
-pub fn facts(envelope: &Envelope) -> Facts<'_> {
-    Facts {
+pub fn session(envelope: &Envelope) -> SessionInfo<'_> {
+    SessionInfo {
         hostname: "mx.example.org",
         listener: "smtp",
         queue_id: "ID",
@@ -129,7 +129,7 @@ pub fn facts(envelope: &Envelope) -> Facts<'_> {
 
 pub async fn filter(chain: &[Milter], content: &str) -> Filtered {
     let content = Bytes::from(content.to_owned());
-    milter::filter(chain, &facts(&envelope()), content, BYTES_MAX).await
+    milter::filter(chain, &session(&envelope()), content, BYTES_MAX).await
 }
 
 pub fn text(message: &milter::Message) -> String {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mail::header::HeaderFacts;
+use mail::header::HeaderSummary;
 use mail::{Envelope, Host, Mailbox, MessageDsn, RecipientDsn, Reply, ReversePath};
 use sasl::server::Login;
 use sasl::{Mechanism, Verifier};
@@ -121,7 +121,7 @@ pub enum Question {
     /// ([`super::Session::is_trusted`]).
     Login(Login),
     /// May this sender?
-    Mail(MailFacts),
+    Mail(MailCommand),
     /// May this recipient, of whom the sender wants to be told this?
     Rcpt(Mailbox, RecipientDsn),
     /// Content is next, after DATA or with the first BDAT: may it come? The envelope is complete.
@@ -133,7 +133,7 @@ pub enum Question {
 
 /// MAIL, with its parameters.
 #[derive(Clone, PartialEq, Debug)]
-pub struct MailFacts {
+pub struct MailCommand {
     /// Where reports go.
     pub return_path: ReversePath,
     /// SIZE as declared, octets (RFC 1870); at most the limit.
@@ -158,7 +158,7 @@ pub struct Commit {
     /// Octets above 127 stand in it, whatever was declared.
     pub eight_bit: bool,
     /// What its header block says.
-    pub header: HeaderFacts,
+    pub header: HeaderSummary,
 }
 
 /// What the outside decided, or wants.

@@ -12,7 +12,9 @@ use crate::line_ends::LineEnds;
 use crate::server::chunks;
 use crate::server::content::Content;
 use crate::server::refused::shown;
-use crate::server::{Answer, Asked, Hello, MailFacts, Output, Question, Session, StartTls, State};
+use crate::server::{
+    Answer, Asked, Hello, MailCommand, Output, Question, Session, StartTls, State,
+};
 
 /// What a server that requires TLS answers in clear (RFC 3207 section 4); what does not parse is told so.
 fn before_tls(command: &Result<Command, CommandError>) -> bool {
@@ -55,7 +57,7 @@ impl Session {
             return self.refuse(Reply::starttls_required());
         }
         match command {
-            Ok(Command::Mail(path, parameters)) => self.mail(MailFacts {
+            Ok(Command::Mail(path, parameters)) => self.mail(MailCommand {
                 return_path: path,
                 size: parameters.size,
                 eight_bit: parameters.eight_bit,
@@ -146,21 +148,21 @@ impl Session {
         }
     }
 
-    fn mail(&mut self, facts: MailFacts) {
+    fn mail(&mut self, command: MailCommand) {
         if self.hello.is_none() || self.envelope.is_some() {
             return self.refuse(Reply::bad_sequence());
         }
         if let Some(reply) = self.wants_login() {
             return self.refuse(reply);
         }
-        if !facts.dsn.is_empty() && self.withholds_dsn() {
+        if !command.dsn.is_empty() && self.withholds_dsn() {
             return self.refuse(Reply::unknown_parameter());
         }
-        if facts.priority.is_some() && self.config.withheld.contains(&extension::MT_PRIORITY) {
+        if command.priority.is_some() && self.config.withheld.contains(&extension::MT_PRIORITY) {
             return self.refuse(Reply::unknown_parameter());
         }
         // RFC 1870 6.1: refused before the client sends it all.
-        if facts
+        if command
             .size
             .is_some_and(|size| size > self.config.message_bytes_max)
         {
@@ -170,7 +172,7 @@ impl Session {
         if self.counts.transactions > self.config.transactions_max {
             return self.refuse_and_close(Reply::too_many_commands());
         }
-        self.ask(Asked::Mail(facts.clone()), Question::Mail(facts));
+        self.ask(Asked::Mail(command.clone()), Question::Mail(command));
     }
 
     fn withholds_dsn(&self) -> bool {
@@ -216,13 +218,13 @@ impl Session {
             (Asked::Login(login), answer) => self.login_answered(login, answer),
             (Asked::FirstChunk(chunk), answer) => self.first_chunk_answered(chunk, answer),
             (_, Answer::Refuse(reply)) => self.answer_refusal(reply),
-            (Asked::Mail(facts), Answer::Accept) => {
+            (Asked::Mail(command), Answer::Accept) => {
                 self.envelope = Some(Envelope {
-                    return_path: facts.return_path,
+                    return_path: command.return_path,
                     recipients: Vec::new(),
-                    eight_bit: facts.eight_bit,
-                    smtputf8: facts.smtputf8,
-                    dsn: facts.dsn,
+                    eight_bit: command.eight_bit,
+                    smtputf8: command.smtputf8,
+                    dsn: command.dsn,
                     recipient_dsn: BTreeMap::new(),
                 });
                 self.say(&Reply::sender_ok());

@@ -49,13 +49,13 @@ fn show(question: &Question) -> String {
     match question {
         Question::Connect => "connect".into(),
         Question::Login(login) => format!("login, {}", show_login(login)),
-        Question::Mail(facts) => format!(
+        Question::Mail(command) => format!(
             "mail <{}> size {:?} eight_bit {} smtputf8 {}{}",
-            facts.return_path,
-            facts.size,
-            facts.eight_bit,
-            facts.smtputf8,
-            facts
+            command.return_path,
+            command.size,
+            command.eight_bit,
+            command.smtputf8,
+            command
                 .priority
                 .map_or_else(String::new, |asked| format!(" priority {asked}"))
         ),

@@ -159,7 +159,7 @@ pub(super) fn message(it: v1::MessageFacts) -> Result<MessageFacts, WireError> {
     })
 }
 
-fn head(it: v1::HeadFacts) -> Result<Head, WireError> {
+fn head(it: v1::HeadDigest) -> Result<Head, WireError> {
     let digest = Digest(sixteen(&it.digest, "head.digest")?);
     Ok(Head {
         size: it.size,

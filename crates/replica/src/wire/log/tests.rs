@@ -436,7 +436,7 @@ fn the_head_takes_no_room_in_the_chunks() {
         let mut append = wire_append(HEAD);
         let facts = append.facts.as_mut().unwrap();
         facts.header_size = HEAD.len() as u32;
-        facts.head = Some(v1::HeadFacts {
+        facts.head = Some(v1::HeadDigest {
             size: facts.header_size,
             digest: facts.digest.clone(),
         });

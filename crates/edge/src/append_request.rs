@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use mail::header::HeaderFacts;
+use mail::header::HeaderSummary;
 use mail::{Envelope, Mailbox, RecipientDsn, ReversePath, Ulid};
 use policy::Admission;
 use proto::v1::{ItemFacts, MessageFacts, Origin, Owner, RecipientFacts};
@@ -112,7 +112,7 @@ pub fn message(
 }
 
 /// Where a message came from. `of`: what its facts say of that already.
-pub(crate) fn origin(of: Origin, client: &Client, header: &HeaderFacts, node: &str) -> Origin {
+pub(crate) fn origin(of: Origin, client: &Client, header: &HeaderSummary, node: &str) -> Origin {
     let tls = client.tls.as_ref();
     Origin {
         message_id: header.message_id.clone().unwrap_or_default(),
@@ -192,9 +192,9 @@ mod tests {
                 envelope: envelope.into(),
                 size: 0,
                 eight_bit: content,
-                header: HeaderFacts {
+                header: HeaderSummary {
                     eight_bit: header,
-                    ..HeaderFacts::default()
+                    ..HeaderSummary::default()
                 },
             };
             let needs = Needs::of(&commit, trace_ascii);
