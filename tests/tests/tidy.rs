@@ -289,13 +289,8 @@ fn no_file_names_a_path_of_one_machine() {
 
 #[test]
 fn every_rfc_that_is_cited_is_in_the_table() {
-    let table = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md");
-    let listed = rfcs(
-        table
-            .split("## RFC table")
-            .nth(1)
-            .expect("it has an RFC table"),
-    );
+    let table = fs::read_to_string(root().join("docs/rfcs.md")).expect("docs/rfcs.md");
+    let listed = rfcs(&table);
     let mut unknown: BTreeMap<u32, String> = BTreeMap::new();
     for (name, text) in files() {
         if !(is_rust(&name) || name.ends_with(".proto")) || name.ends_with("tidy.rs") {
@@ -309,7 +304,7 @@ fn every_rfc_that_is_cited_is_in_the_table() {
     }
     assert!(
         unknown.is_empty(),
-        "not in ARCHITECTURE.md's RFC table: {unknown:?}"
+        "not in docs/rfcs.md: {unknown:?}"
     );
 }
 
