@@ -179,6 +179,7 @@ impl Leader {
         {
             return cx.out.answer_append(request, AppendOutcome::UploadGone);
         }
+        self.flush_settles(cx);
         let time = self.time(cx.now);
         let mut reserved = Reserved::default();
         let fast = facts.chunks == 0;

@@ -87,6 +87,10 @@ pub struct Policy {
 /// few entries, short beside a round trip to another machine.
 pub const WINDOW: Duration = Duration::from_millis(2);
 
+/// A settle that nothing waits for goes with its shard's next append, in the same write and the same frames, or else after this time.
+/// If the delivery node's machine dies meanwhile, the item is delivered twice, so it stays short.
+pub const SETTLE_WAIT: Duration = Duration::from_millis(25);
+
 /// What the leader keeps of a lease session beside its row.
 struct Liveness {
     /// Of the last applied keepalive, or the beginning of this leader.
@@ -134,6 +138,8 @@ pub struct Leader {
     to_take_back: Vec<queue::SettleItem>,
     next_timer_scan: Instant,
     window_since: Option<Instant>,
+    /// When the gathered settles become an entry at the latest.
+    settles_due: Option<Instant>,
     slow_cursor: Option<(LeaseSessionId, ItemId)>,
     grants: Grants,
     chunks: Chunks,
@@ -202,6 +208,7 @@ impl Leader {
             to_take_back: Vec::new(),
             next_timer_scan: now,
             window_since: None,
+            settles_due: None,
             slow_cursor: None,
             grants: Grants::default(),
             chunks: Chunks::default(),
@@ -335,7 +342,8 @@ impl Leader {
         if !self.ready {
             return now + BEGIN_LOOK;
         }
-        let mut wake = self.next_timer_scan;
+        let scan = self.next_timer_scan;
+        let mut wake = self.settles_due.map_or(scan, |due| due.min(scan));
         if let Some(since) = self.window_since {
             wake = wake.min(since + WINDOW);
         }

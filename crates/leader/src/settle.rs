@@ -69,11 +69,26 @@ impl Leader {
         }
         let heard = !message.is_report && !message.return_path.is_empty();
         let wanted = heard && !Leader::gathers(cx.rows) && self.fails(&item, &row.state);
+        if !self.is_awaited(&item, &row, cx) {
+            return self.hold_settle(item, Bytes::new(), request, cx.now + super::SETTLE_WAIT);
+        }
         if !wanted {
             return self.gather_settle(item, Bytes::new(), request, cx.now);
         }
         let pending = Pending::Settle(Box::new(item), request);
         self.with_header(pending, &message, cx);
+    }
+
+    /// Whether anything waits for a settle: a retry, a report, or mail that needs the item's place in a window or its credit.
+    fn is_awaited<R>(
+        &self,
+        item: &SettleItem,
+        row: &queue::Item,
+        cx: &LeaderContext<'_, R>,
+    ) -> bool {
+        let delivered = |result: &RecipientResult| result.verdict == Verdict::Delivered;
+        let is_done = item.retry.is_none() && !item.give_up && item.results.iter().all(delivered);
+        !is_done || self.scheduler.has_due(&row.destination) || !cx.streams.has_credit()
     }
 
     /// When the recipients that are left are due again, or that they are given up.
@@ -174,24 +189,31 @@ impl Leader {
     }
 
     fn gather_settle(&mut self, item: SettleItem, report: Bytes, request: RequestId, now: Instant) {
-        self.settles.push((item, request));
-        self.settle_data.push(report);
-        self.gather(now);
+        self.hold_settle(item, report, request, now + super::WINDOW);
     }
 
-    /// The settles of this window become entries.
+    fn hold_settle(&mut self, item: SettleItem, report: Bytes, request: RequestId, until: Instant) {
+        self.settles.push((item, request));
+        self.settle_data.push(report);
+        self.settles_due = Some(self.settles_due.map_or(until, |due| due.min(until)));
+    }
+
+    /// The gathered settles become entries when one of them is due, or together with the entry of a window.
     pub(super) fn run_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
-        let due = self
-            .window_since
-            .is_some_and(|since| cx.now >= since + super::WINDOW);
-        if self.settles.is_empty() || (!due && self.settles.len() < ITEMS_PER_ENTRY_MAX) {
+        let window_ends = self.window_since.map(|since| since + super::WINDOW);
+        let due = [self.settles_due, window_ends]
+            .into_iter()
+            .flatten()
+            .any(|due| cx.now >= due);
+        if !due && self.settles.len() < ITEMS_PER_ENTRY_MAX {
             return;
         }
         self.flush_settles(cx);
     }
 
-    /// The gathered settles become entries before their window ends.
+    /// The gathered settles become entries at once.
     pub(super) fn flush_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
+        self.settles_due = None;
         let mut batch = Batch::default();
         let gathered = std::mem::take(&mut self.settles)
             .into_iter()

@@ -25,6 +25,7 @@ mod hints;
 mod overdue;
 mod person;
 mod regranted;
+mod settles;
 mod unreadable;
 
 impl ShardRows for MemoryRows {
