@@ -236,13 +236,6 @@ pub enum RaftEvent {
     },
     /// From the log thread, in order.
     Persisted(Vec<wal::Written>),
-    /// The state thread applied entries up to here.
-    Applied {
-        /// Which group.
-        group: u32,
-        /// Raft index.
-        index: u64,
-    },
     /// Entries that the log has and the cache had not.
     Fetched {
         /// Which group.
@@ -368,6 +361,8 @@ pub struct Mailboxes {
     pub state: Sender<StateEvent>,
     /// To the Raft thread.
     pub raft: Sender<RaftEvent>,
+    /// To the Raft thread, without waking it: a group, and the index up to which it is applied.
+    pub applied: Sender<(u32, u64)>,
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ mod recover;
 mod replicas;
 mod snapshots;
 mod state;
+mod state_outbox;
 pub mod steer;
 
 use std::sync::Arc;
@@ -84,7 +85,12 @@ impl Threads {
         let (raft, raft_mail) = mpsc::channel();
         let (state, state_mail) = mpsc::channel();
         let (log, log_mail) = mpsc::channel();
-        let mail = Mailboxes { state, raft };
+        let (applied, applied_mail) = mpsc::channel();
+        let mail = Mailboxes {
+            state,
+            raft,
+            applied,
+        };
         let health = Health::new();
         let cluster = bytes::Bytes::copy_from_slice(&config.cluster_id.0);
         let directory = Directory::new(config.node, cluster, config.shards);
@@ -170,7 +176,10 @@ impl Threads {
             durable,
             groups: recovered.groups,
             mail: raft_mail,
-            to: mail.clone(),
+            applied: applied_mail,
+            own: mail.raft.clone(),
+            state: state_outbox::StateOutbox::new(mail.state.clone()),
+            led: std::collections::BTreeSet::new(),
             log: log.clone(),
             peers: peers.clone(),
             snapshots: snapshots.clone(),

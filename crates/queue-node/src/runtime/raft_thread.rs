@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use leader::{Failure, Ticket};
 use proto::v1;
 use proto::v1::AppendOutcome;
-use queue::control::{group_of, node_of};
+use queue::control::{CONTROL_GROUP, group_of, node_of};
 use replica::node::{Ack, Action, Group, GroupStatus, Input, Role, SnapshotAction, TICK_MS};
 
 use super::Snapshots;
+use super::state_outbox::StateOutbox;
 use crate::directory::Directory;
-use crate::event::{AppendReply, LogEvent, Mailboxes, RaftEvent, SnapshotWork, StateEvent};
+use crate::event::{AppendReply, LogEvent, RaftEvent, SnapshotWork, StateEvent};
 use crate::peer::Peers;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -24,7 +25,13 @@ const BURST: usize = 1024;
 pub struct RaftThread {
     pub groups: BTreeMap<u32, Group>,
     pub mail: Receiver<RaftEvent>,
-    pub to: Mailboxes,
+    /// Group and index up to which the state thread has applied. Nothing waits for that, so it does not wake this thread.
+    pub applied: Receiver<(u32, u64)>,
+    /// To its own mailbox.
+    pub own: Sender<RaftEvent>,
+    pub state: StateOutbox,
+    /// The groups that this node leads.
+    pub led: BTreeSet<u32>,
     pub log: Sender<LogEvent>,
     pub peers: Peers,
     pub snapshots: Snapshots,
@@ -56,7 +63,9 @@ impl RaftThread {
                 more &= self.take(event);
             }
             let now = Instant::now();
-            if now >= next_tick {
+            let is_tick = now >= next_tick;
+            if is_tick {
+                self.take_applied();
                 // After a pause (SIGSTOP, a loaded machine) one tick, not a storm of them: an election needs time in
                 // which the others could be heard.
                 next_tick = now + TICK;
@@ -65,14 +74,25 @@ impl RaftThread {
                 }
             }
             self.drain();
+            if is_tick {
+                self.state.flush();
+            }
             if !more {
                 return self.stop();
             }
         }
     }
 
+    fn take_applied(&mut self) {
+        while let Ok((group, index)) = self.applied.try_recv() {
+            self.input(group, Input::Applied { index });
+        }
+    }
+
     /// Takes an event; `false` ends the thread.
     fn take(&mut self, event: RaftEvent) -> bool {
+        // First, because the state thread may have sent the event after it had applied.
+        self.take_applied();
         match event {
             RaftEvent::Peer(messages) => {
                 for (group, message) in messages {
@@ -97,7 +117,6 @@ impl RaftThread {
                     }
                 }
             }
-            RaftEvent::Applied { group, index } => self.input(group, Input::Applied { index }),
             RaftEvent::Fetched { group, id, entries } => {
                 self.input(group, Input::Fetched { id, entries })
             }
@@ -210,7 +229,7 @@ impl RaftThread {
         }
         if let Some(reason) = aborted {
             self.health.stop_for_good(&reason);
-            let _ = self.to.raft.send(RaftEvent::Stop);
+            let _ = self.own.send(RaftEvent::Stop);
         }
     }
 
@@ -223,13 +242,25 @@ impl RaftThread {
         if tickets.is_empty() && entries.is_empty() {
             return;
         }
-        let tickets = std::mem::take(tickets);
-        let entries = std::mem::take(entries);
-        let _ = self.to.state.send(StateEvent::Committed {
+        let is_awaited = !tickets.is_empty() || group == CONTROL_GROUP || self.led.contains(&group);
+        let size = |entry: &replica::node::Committed| {
+            entry
+                .context
+                .as_ref()
+                .map_or(0, |context| context.len() as u64)
+                + u64::from(entry.data_len)
+        };
+        let bytes = entries.iter().map(size).sum();
+        let event = StateEvent::Committed {
             group,
-            tickets,
-            entries,
-        });
+            tickets: std::mem::take(tickets),
+            entries: std::mem::take(entries),
+        };
+        // A follower's entries are applied with the next other event, or at the next tick.
+        match is_awaited {
+            true => self.state.send(event),
+            false => self.state.hold(event, bytes),
+        }
     }
 
     fn act(
@@ -251,7 +282,11 @@ impl RaftThread {
                 self.directory
                     .set_leader(id, term, leader.map_or(0, node_of));
                 let leader = role == Role::Leader;
-                let _ = self.to.state.send(StateEvent::Role {
+                match leader {
+                    true => self.led.insert(id),
+                    false => self.led.remove(&id),
+                };
+                self.state.send(StateEvent::Role {
                     group: id,
                     leader,
                     term,
@@ -269,7 +304,7 @@ impl RaftThread {
                 self.directory
                     .set_voters(id, members.voters.iter().map(|p| node_of(*p)).collect());
                 self.tell_who_is_full(id);
-                let _ = self.to.state.send(StateEvent::ConfChanged {
+                self.state.send(StateEvent::ConfChanged {
                     group: id,
                     index,
                     members,
@@ -312,15 +347,12 @@ impl RaftThread {
             SnapshotAction::Drop { id } => return self.snapshots.drop_made(id),
             SnapshotAction::Discard { id } => return self.snapshots.discard(group, id),
         };
-        let _ = self.to.state.send(StateEvent::Snapshot { group, work });
+        self.state.send(StateEvent::Snapshot { group, work });
     }
 
     fn failed(&mut self, group: u32, ticket: Ticket, why: Failure) {
         self.reply(ticket, why.append_outcome(), group);
-        let _ = self
-            .to
-            .state
-            .send(StateEvent::Failed { group, ticket, why });
+        self.state.send(StateEvent::Failed { group, ticket, why });
     }
 
     fn reply(&mut self, ticket: Ticket, outcome: AppendOutcome, group: u32) {
@@ -341,7 +373,7 @@ impl RaftThread {
         }
         self.drain();
         let _ = self.log.send(LogEvent::Stop);
-        let _ = self.to.state.send(StateEvent::Stop);
+        self.state.send(StateEvent::Stop);
     }
 }
 

@@ -36,19 +36,17 @@ impl RaftThread {
             && group.peer() == peer
         {
             if group.is_needed() {
-                let _ = self.to.state.send(StateEvent::Needed { group: id });
+                self.state.send(StateEvent::Needed { group: id });
                 return;
             }
             group.handle(Input::Stop);
             self.drain();
             self.groups.remove(&id);
             self.durable.remove(&id);
+            self.led.remove(&id);
             self.directory.forget_group(id);
         }
-        let _ = self
-            .to
-            .state
-            .send(StateEvent::Destroyed { group: id, peer });
+        self.state.send(StateEvent::Destroyed { group: id, peer });
     }
 }
 

@@ -70,7 +70,7 @@ impl StateThread {
             self.shards.insert(group, shard);
             self.send(group, out);
         }
-        let _ = self.to.raft.send(RaftEvent::Applied { group, index: last });
+        let _ = self.to.applied.send((group, last));
     }
 
     fn apply(

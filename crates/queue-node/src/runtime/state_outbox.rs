@@ -1,0 +1,73 @@
+//! What the Raft thread tells the state thread, in order. Events that nobody waits for do not wake it.
+
+use std::sync::mpsc::Sender;
+
+use crate::event::StateEvent;
+
+/// Octets of entries that are held at most: a small part of what a replica may have unapplied, and little to catch up on for a new leader.
+const HELD_BYTES_MAX: u64 = 1 << 20;
+
+/// See the module.
+pub struct StateOutbox {
+    to: Sender<StateEvent>,
+    held: Vec<StateEvent>,
+    held_bytes: u64,
+}
+
+impl StateOutbox {
+    pub fn new(to: Sender<StateEvent>) -> StateOutbox {
+        StateOutbox {
+            to,
+            held: Vec::new(),
+            held_bytes: 0,
+        }
+    }
+
+    /// Sends an event, after all that are held.
+    pub fn send(&mut self, event: StateEvent) {
+        self.held.push(event);
+        self.flush();
+    }
+
+    /// Holds an event with this many octets of entries until the next one is sent.
+    pub fn hold(&mut self, event: StateEvent, bytes: u64) {
+        self.held.push(event);
+        self.held_bytes += bytes;
+        if self.held_bytes >= HELD_BYTES_MAX {
+            self.flush();
+        }
+    }
+
+    /// Sends what is held.
+    pub fn flush(&mut self) {
+        self.held_bytes = 0;
+        for event in self.held.drain(..) {
+            // A state thread that has ended needs no more.
+            let _ = self.to.send(event);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn held_events_leave_in_order_with_the_next_one_or_when_they_are_too_large() {
+        let (to, mailbox) = std::sync::mpsc::channel();
+        let mut outbox = StateOutbox::new(to);
+        let event = |group| StateEvent::Needed { group };
+        let number = |event| match event {
+            StateEvent::Needed { group } => group,
+            _ => 0,
+        };
+        let received = || mailbox.try_iter().map(number).collect::<Vec<u32>>();
+        outbox.hold(event(1), HELD_BYTES_MAX - 1);
+        assert!(received().is_empty());
+        outbox.send(event(2));
+        outbox.hold(event(3), HELD_BYTES_MAX - 1);
+        assert_eq!(received(), [1, 2]);
+        outbox.hold(event(4), 1);
+        assert_eq!(received(), [3, 4]);
+    }
+}
