@@ -3,6 +3,8 @@
 //! ```text
 //! smtp.rs     smtp-source -> Postroad or Postfix -> smtp-sink; systems.rs starts them, load.rs sends and counts
 //! compare.rs  CPU per message of two programs, in turns
+//! latency.rs  from the final dot to the 250, beside a bare fdatasync
+//! idle.rs     CPU of a cluster without mail
 //! failover.rs kill -9 on the leader of most shards, and how long each takes no mail
 //! history.rs  trace and report with ten million finished messages in the history
 //! parked.rs   memory, rate and restart with a million messages that wait
@@ -27,6 +29,8 @@ mod bare;
 mod compare;
 mod failover;
 mod history;
+mod idle;
+mod latency;
 mod load;
 mod machine;
 mod parked;
@@ -55,6 +59,10 @@ enum Benchmark {
     Smtp(smtp::Options),
     /// CPU per message of two programs, ten pairs in turns. Needs root and Postfix
     Compare(compare::Options),
+    /// From the final dot to the 250 with one session, beside a bare fdatasync. Needs root and Postfix
+    Latency(latency::Options),
+    /// CPU of each node of a cluster without mail. Needs root and Postfix
+    Idle(Common),
     /// Entries a second and CPU per entry, through gRPC and mutual TLS, beside raft and log alone
     Append(append::Options),
     /// How long a shard takes no mail after the node that leads it was killed
@@ -142,6 +150,8 @@ fn run(cli: Cli) -> Result<()> {
     match cli.what {
         Benchmark::Smtp(options) => smtp::run(&options, &go_on),
         Benchmark::Compare(options) => compare::run(&options, &go_on),
+        Benchmark::Latency(options) => latency::run(&options, &go_on),
+        Benchmark::Idle(common) => idle::run(&common, &go_on),
         Benchmark::Append(options) => append::run(&options, &go_on, &runtime),
         Benchmark::Failover(options) => runtime.block_on(failover::run(&options, &go_on)),
         Benchmark::History(options) => history::run(&options, &go_on),

@@ -1,5 +1,6 @@
 //! End to end by SMTP: every system takes the same mail from smtp-source and hands it to smtp-sink.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -107,16 +108,16 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     let (mut cells, mut failed) = (Vec::new(), 0);
     for shape in options.shapes() {
         let mut base = None;
-        for &kind in &options.systems {
-            ensure!(go_on.yes(), "interrupted");
-            let cell = match cell(kind, shape, options, &program, go_on) {
+        let all = in_turns(shape, options, &program, go_on);
+        ensure!(go_on.yes(), "interrupted");
+        for (&kind, cell) in options.systems.iter().zip(all) {
+            let cell = match cell {
                 Ok(cell) => cell,
-                Err(error) if go_on.yes() => {
+                Err(error) => {
                     failed += 1;
                     println!("{} with {shape:?} failed: {error:#}", kind.name());
                     continue;
                 }
-                Err(error) => return Err(error),
             };
             if kind == Kind::Postfix {
                 base = Some(cell.rate);
@@ -157,44 +158,80 @@ fn figures(kind: Kind, shape: Shape, cell: &Cell, ratio: Option<f64>) -> Value {
     })
 }
 
-fn cell(
-    kind: Kind,
-    shape: Shape,
-    options: &Options,
-    program: &std::path::Path,
-    go_on: &GoOn,
-) -> Result<Cell> {
-    let common = &options.common;
-    let namespace = Namespace::new()?;
-    let sink = Sink::start(&namespace)?;
-    let system = System::start(kind, program, None, &common.dir, &namespace)?;
-    let bench = Bench {
-        namespace: &namespace,
-        sink: &sink,
-        pids: system.pids(),
-        go_on,
-    };
-    bench.first(START_LIMIT)?;
-    // Twice what it should take, and what a slow machine needs beside.
-    let limit = common.duration() * 4 + Duration::from_secs(60);
-    let warm = bench
-        .send(shape, WARM_UP + u64::from(shape.sessions) * 5, limit)
-        .context("while it was warmed up")?;
-    let fitting = warm.messages as f64 / warm.seconds * common.duration().as_secs_f64();
-    let mut messages = options
-        .messages
-        .unwrap_or((fitting as u64).clamp(WARM_UP, MESSAGES_MAX));
-    let mut runs = Vec::new();
-    for _ in 0..common.runs() {
-        let run = bench.send(shape, messages, limit)?;
-        // The short first try is slower than what follows.
-        if options.messages.is_none() {
-            let fitting = messages as f64 / run.seconds * common.duration().as_secs_f64();
-            messages = (fitting as u64).clamp(WARM_UP, MESSAGES_MAX);
-        }
-        runs.push(run);
+/// Starts all systems, and gives each one run in every round, so that a change of the machine's speed meets them alike.
+fn in_turns(shape: Shape, options: &Options, program: &Path, go_on: &GoOn) -> Vec<Result<Cell>> {
+    let start = |kind: &Kind| Candidate::start(*kind, shape, options, program, go_on);
+    let mut all: Vec<_> = options.systems.iter().map(start).collect();
+    for _ in 0..options.common.runs() {
+        let run = |one: Result<Candidate>| one?.run(shape, options, go_on);
+        all = all.into_iter().map(run).collect();
     }
-    Ok(summed(&runs))
+    all.into_iter().map(|one| Ok(summed(&one?.runs))).collect()
+}
+
+/// A system that is being measured.
+struct Candidate {
+    system: System,
+    sink: Sink,
+    // After what uses it.
+    namespace: Namespace,
+    /// The length of the first run is estimated from it.
+    warm_up: Option<Run>,
+    runs: Vec<Run>,
+}
+
+impl Candidate {
+    fn start(
+        kind: Kind,
+        shape: Shape,
+        options: &Options,
+        program: &Path,
+        go_on: &GoOn,
+    ) -> Result<Candidate> {
+        let namespace = Namespace::new()?;
+        let mut candidate = Candidate {
+            sink: Sink::start(&namespace)?,
+            system: System::start(kind, program, None, &options.common.dir, &namespace)?,
+            namespace,
+            warm_up: None,
+            runs: Vec::new(),
+        };
+        let bench = candidate.bench(go_on);
+        bench.first(START_LIMIT)?;
+        let warm_up = bench.send(
+            shape,
+            WARM_UP + u64::from(shape.sessions) * 5,
+            limit(options),
+        );
+        candidate.warm_up = Some(warm_up.context("while it was warmed up")?);
+        Ok(candidate)
+    }
+
+    fn bench<'a>(&'a self, go_on: &'a GoOn) -> Bench<'a> {
+        Bench {
+            namespace: &self.namespace,
+            sink: &self.sink,
+            pids: self.system.pids(),
+            go_on,
+        }
+    }
+
+    fn run(mut self, shape: Shape, options: &Options, go_on: &GoOn) -> Result<Candidate> {
+        let before = self.runs.last().or(self.warm_up.as_ref());
+        let rate = before.map_or(0.0, |run| run.messages as f64 / run.seconds);
+        let fitting = (rate * options.common.duration().as_secs_f64()) as u64;
+        let messages = options
+            .messages
+            .unwrap_or(fitting.clamp(WARM_UP, MESSAGES_MAX));
+        let run = self.bench(go_on).send(shape, messages, limit(options))?;
+        self.runs.push(run);
+        Ok(self)
+    }
+}
+
+/// Twice what a run should take, and what a slow machine needs beside.
+fn limit(options: &Options) -> Duration {
+    options.common.duration() * 4 + Duration::from_secs(60)
 }
 
 fn summed(runs: &[Run]) -> Cell {

@@ -15,7 +15,7 @@ use harness::program::{Cluster, DISK_BYTES, relay_to, start};
 use crate::load::{SINK_PORT, SYSTEM};
 
 /// Where the queue nodes of a cluster listen.
-const QUEUE_PORT: u16 = 7100;
+pub const QUEUE_PORT: u16 = 7100;
 /// As `up` has, so that the two are compared.
 const SHARDS: u32 = 4;
 

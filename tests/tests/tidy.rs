@@ -302,10 +302,7 @@ fn every_rfc_that_is_cited_is_in_the_table() {
             }
         }
     }
-    assert!(
-        unknown.is_empty(),
-        "not in docs/rfcs.md: {unknown:?}"
-    );
+    assert!(unknown.is_empty(), "not in docs/rfcs.md: {unknown:?}");
 }
 
 /// Numbers that follow `RFC `.

@@ -1,0 +1,65 @@
+//! The CPU that a cluster uses without mail: three queue nodes with 16 shards, an edge and a delivery node.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use harness::child;
+use harness::netns::Namespace;
+use harness::program::{Cluster, relay_to};
+
+use crate::load::{Bench, SINK_PORT, SYSTEM, Sink};
+use crate::systems::QUEUE_PORT;
+use crate::{Common, GoOn, machine};
+
+/// As a RelayCluster has by default.
+const SHARDS: u32 = 16;
+/// After the first message, leaders are still being spread and spare segments filled.
+const SETTLING: Duration = Duration::from_secs(15);
+/// The kernel counts CPU time in steps of 10 ms, which is 0.03 % of this.
+const MEASURED: Duration = Duration::from_secs(30);
+
+/// Measures and prints.
+pub fn run(common: &Common, go_on: &GoOn) -> Result<()> {
+    harness::postfix::installed()?;
+    let program = common.program()?;
+    machine::facts(&common.dir)?;
+    let namespace = Namespace::new()?;
+    let sink = Sink::start(&namespace)?;
+    let dir = tempfile::tempdir_in(&common.dir)?;
+    let files = dir.path().join("files");
+    let files = relay_to(&program, &files, "example.com", "127.0.0.1", SINK_PORT)?;
+    let command = || namespace.command(&program);
+    let queue = Cluster::queue(dir.path(), 3, SHARDS, QUEUE_PORT, &command)?;
+    let queue_nodes = queue.pids();
+    let cluster = queue.with_edge_and_delivery(SYSTEM, &files, &command)?;
+    let bench = Bench {
+        namespace: &namespace,
+        sink: &sink,
+        pids: cluster.pids(),
+        go_on,
+    };
+    bench.first(Duration::from_secs(60))?;
+    wait(SETTLING, go_on)?;
+    let used = || -> Vec<Duration> { bench.pids.iter().map(|pid| child::cpu(&[*pid])).collect() };
+    let (before, begun) = (used(), Instant::now());
+    wait(MEASURED, go_on)?;
+    let (after, elapsed) = (used(), begun.elapsed());
+    for ((pid, after), before) in bench.pids.iter().zip(after).zip(before) {
+        let name = match queue_nodes.contains(pid) {
+            true => "queue node",
+            false => "edge or delivery node",
+        };
+        let percent = 100.0 * after.saturating_sub(before).div_duration_f64(elapsed);
+        println!("{name}: {percent:.2} % of a core");
+    }
+    Ok(())
+}
+
+fn wait(time: Duration, go_on: &GoOn) -> Result<()> {
+    let until = Instant::now() + time;
+    while Instant::now() < until {
+        ensure!(go_on.yes(), "interrupted");
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    Ok(())
+}

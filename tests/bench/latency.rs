@@ -1,0 +1,121 @@
+//! One SMTP session: from the final dot to the 250, beside a bare write and `fdatasync` of the same octets on the same disk.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use harness::netns::Namespace;
+
+use crate::load::{Bench, SYSTEM, Sink};
+use crate::report::Table;
+use crate::systems::{Kind, System};
+use crate::{Common, GoOn, machine};
+
+/// Messages in each run, and as many bare writes.
+const MESSAGES: usize = 1_000;
+const OCTETS: usize = 10 << 10;
+/// A system takes mail, and answers a command, after this long at most.
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// What of it, and how.
+#[derive(Clone, Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    common: Common,
+    /// Systems to measure
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "postfix,up1,cluster3"
+    )]
+    systems: Vec<Kind>,
+}
+
+/// Measures and prints.
+pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+    harness::postfix::installed()?;
+    let common = &options.common;
+    let program = common.program()?;
+    machine::facts(&common.dir)?;
+    let table = Table::new(&[
+        "system",
+        "p50 µs",
+        "p90 µs",
+        "p99 µs",
+        "fdatasync p50",
+        "fdatasync p90",
+        "fdatasync p99",
+    ]);
+    println!("{}", table.head());
+    for &kind in &options.systems {
+        let namespace = Namespace::new()?;
+        let sink = Sink::start(&namespace)?;
+        let system = System::start(kind, &program, None, &common.dir, &namespace)?;
+        let bench = Bench {
+            namespace: &namespace,
+            sink: &sink,
+            pids: system.pids(),
+            go_on,
+        };
+        bench.first(LIMIT)?;
+        let (mut replies, mut syncs) = (Vec::new(), Vec::new());
+        for _ in 0..common.runs() {
+            ensure!(go_on.yes(), "interrupted");
+            replies.extend(namespace.enter(time_replies)??);
+            syncs.extend(time_syncs(&common.dir)?);
+        }
+        let mut row = vec![kind.name().to_owned()];
+        row.extend(percentiles(replies));
+        row.extend(percentiles(syncs));
+        println!("{}", table.row(&row));
+    }
+    Ok(())
+}
+
+fn percentiles(mut times: Vec<Duration>) -> [String; 3] {
+    times.sort();
+    [50, 90, 99].map(|percent| times[times.len() * percent / 100].as_micros().to_string())
+}
+
+/// Content and final dot go in one write, so the time includes reading the content.
+fn time_replies() -> Result<Vec<Duration>> {
+    let stream = TcpStream::connect(SYSTEM)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(LIMIT))?;
+    let mut replies = BufReader::new(&stream);
+    let mut ask = |text: &str, code: &str| -> Result<Duration> {
+        let (begun, mut reply) = (Instant::now(), String::new());
+        (&stream).write_all(text.as_bytes())?;
+        replies.read_line(&mut reply)?;
+        ensure!(reply.starts_with(code), "expected {code}, got {reply:?}");
+        Ok(begun.elapsed())
+    };
+    let body = format!("{}\r\n", "x".repeat(62)).repeat(OCTETS / 64);
+    let content = format!("From: <sender@origin.test>\r\nSubject: latency\r\n\r\n{body}.\r\n");
+    ask("", "220")?;
+    ask("HELO client.test\r\n", "250")?;
+    let one = |_| {
+        ask("MAIL FROM:<sender@origin.test>\r\n", "250")?;
+        ask("RCPT TO:<someone@example.com>\r\n", "250")?;
+        ask("DATA\r\n", "354")?;
+        ask(&content, "250")
+    };
+    (0..MESSAGES).map(one).collect()
+}
+
+/// Appends to a file, as a program would that wants to keep a message.
+fn time_syncs(dir: &Path) -> Result<Vec<Duration>> {
+    let file = tempfile::tempfile_in(dir)?;
+    let one = |number: usize| {
+        let begun = Instant::now();
+        file.write_all_at(&[b'x'; OCTETS], (number * OCTETS) as u64)?;
+        file.sync_data()?;
+        Ok(begun.elapsed())
+    };
+    (0..MESSAGES).map(one).collect()
+}
