@@ -83,12 +83,12 @@ pub struct Policy {
     pub reports: Arc<ReportSettings>,
 }
 
-/// Keepalives, grants and settles gather this long before they become an entry: long enough that a busy shard writes
+/// Keepalives, and settles that something waits for, gather this long before they become an entry: long enough that a busy shard writes
 /// few entries, short beside a round trip to another machine.
 pub const WINDOW: Duration = Duration::from_millis(2);
 
 /// A settle that nothing waits for goes with its shard's next append, in the same write and the same frames, or else after this time.
-/// If the delivery node's machine dies meanwhile, the item is delivered twice, so it stays short.
+/// It stays short: if this leader and the delivery node's journal are both lost meanwhile, the item is delivered twice.
 pub const SETTLE_WAIT: Duration = Duration::from_millis(25);
 
 /// What the leader keeps of a lease session beside its row.

@@ -93,6 +93,8 @@ impl Leader {
             handed_back: ids(false),
             retry,
         });
+        // Before the former session ends, or its delivered items would be due again.
+        self.flush_settles(cx);
         self.propose(command, Bytes::new(), Waiter::Open(id, open.sequence), cx);
     }
 
@@ -341,6 +343,7 @@ impl Leader {
             }
             let retry = self.lost_retry(now);
             let command = Command::ExpireSession { session, retry };
+            self.flush_settles(cx);
             self.propose(command, Bytes::new(), Waiter::Expire(session), cx);
         }
     }

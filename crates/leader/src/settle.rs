@@ -79,7 +79,7 @@ impl Leader {
         self.with_header(pending, &message, cx);
     }
 
-    /// Whether anything waits for a settle: a retry, a report, or mail that needs the item's place in a window or its credit.
+    /// Whether anything waits for a settle: a retry, a report, a later grant that it revokes, or mail that needs the item's place in a window or its credit.
     fn is_awaited<R>(
         &self,
         item: &SettleItem,
@@ -88,7 +88,8 @@ impl Leader {
     ) -> bool {
         let delivered = |result: &RecipientResult| result.verdict == Verdict::Delivered;
         let is_done = item.retry.is_none() && !item.give_up && item.results.iter().all(delivered);
-        !is_done || self.scheduler.has_due(&row.destination) || !cx.streams.has_credit()
+        let is_late = !super::lease::is_granted(&row.state, item.token);
+        !is_done || is_late || self.scheduler.has_due(&row.destination) || !cx.streams.has_credit()
     }
 
     /// When the recipients that are left are due again, or that they are given up.
@@ -198,7 +199,7 @@ impl Leader {
         self.settles_due = Some(self.settles_due.map_or(until, |due| due.min(until)));
     }
 
-    /// The gathered settles become entries when one of them is due, or together with the entry of a window.
+    /// The gathered settles become entries when one of them is due, or when a window of keepalives ends.
     pub(super) fn run_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         let window_ends = self.window_since.map(|since| since + super::WINDOW);
         let due = [self.settles_due, window_ends]

@@ -81,3 +81,13 @@ fn a_deferral_and_a_success_that_frees_needed_credit_wait_one_window_only() {
     assert!(has_settle(&told(Verdict::Deferred, true).run()));
     assert!(has_settle(&told(Verdict::Delivered, false).run()));
 }
+
+#[test]
+fn a_success_is_applied_before_its_lease_session_is_replaced() {
+    let mut world = told(Verdict::Delivered, true);
+    world.ask(open(2));
+    assert!(matches!(
+        world.apply()[..],
+        [Command::Settle(_), Command::OpenSession(_)]
+    ));
+}
