@@ -25,7 +25,7 @@ const BURST: usize = 1024;
 pub struct RaftThread {
     pub groups: BTreeMap<u32, Group>,
     pub mail: Receiver<RaftEvent>,
-    /// Group and index up to which the state thread has applied. Nothing waits for that, so it does not wake this thread.
+    /// Group and index up to which the state thread has applied. It is read before each event and tick, and does not wake this thread.
     pub applied: Receiver<(u32, u64)>,
     /// To its own mailbox.
     pub own: Sender<RaftEvent>,
@@ -242,7 +242,14 @@ impl RaftThread {
         if tickets.is_empty() && entries.is_empty() {
             return;
         }
-        let is_awaited = !tickets.is_empty() || group == CONTROL_GROUP || self.led.contains(&group);
+        // Raft does not campaign before a change of members is applied.
+        let changes_members = entries
+            .iter()
+            .any(|entry| entry.kind != wal::EntryKind::Normal);
+        let is_awaited = changes_members
+            || !tickets.is_empty()
+            || group == CONTROL_GROUP
+            || self.led.contains(&group);
         let size = |entry: &replica::node::Committed| {
             entry
                 .context
