@@ -1,9 +1,8 @@
 //! Updates a node's gauges, and forgets what it has not used for long.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::clock::now;
 use crate::connections::Connections;
 use crate::limits::Limits;
 use crate::next_hops::NextHops;
@@ -11,7 +10,6 @@ use crate::outcomes::Outcomes;
 use crate::site::Sites;
 use crate::sts::Policies;
 
-const GAUGES_EVERY: Duration = Duration::from_millis(250);
 /// A next hop where nothing happens is forgotten after this, and with it what its window had learned.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(900);
 /// How often that is looked at.
@@ -25,26 +23,23 @@ pub(crate) struct Housekeeping {
     pub(crate) sites: Arc<Sites>,
     pub(crate) policies: Arc<Policies>,
     pub(crate) limits: Arc<Limits>,
+    pub(crate) forgotten_at: Instant,
 }
 
 impl Housekeeping {
-    /// Runs until it is dropped.
-    pub(crate) async fn run(self) {
-        let mut forgotten_at = now();
-        loop {
-            metrics::gauge!("postroad_delivery_open_connections").set(self.connections.count());
-            metrics::gauge!("postroad_delivery_leased_items")
-                .set(self.outcomes.leased().len() as f64);
-            if now() >= forgotten_at + FORGET_EVERY {
-                forgotten_at = now();
-                if let Some(since) = forgotten_at.checked_sub(FORGOTTEN_AFTER) {
-                    self.next_hops.forget_unused(since);
-                    self.sites.forget_unused(since);
-                    self.policies.forget_unused();
-                    self.limits.forget_unused();
-                }
-            }
-            tokio::time::sleep(GAUGES_EVERY).await;
+    /// Called by the task that takes items in, so that it forgets no next hop between finding it and giving it an item.
+    pub(crate) fn tick(&mut self, now: Instant) {
+        metrics::gauge!("postroad_delivery_open_connections").set(self.connections.count());
+        metrics::gauge!("postroad_delivery_leased_items").set(self.outcomes.leased().len() as f64);
+        if now < self.forgotten_at + FORGET_EVERY {
+            return;
+        }
+        self.forgotten_at = now;
+        if let Some(since) = now.checked_sub(FORGOTTEN_AFTER) {
+            self.next_hops.forget_unused(since);
+            self.sites.forget_unused(since);
+            self.policies.forget_unused();
+            self.limits.forget_unused();
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::clock::now;
 use crate::dispatch::Dispatcher;
 use crate::dkim::Signatures;
 use crate::follow::Changes;
+use crate::housekeeping::Housekeeping;
 use crate::intake::Intake;
 use crate::limits::Limits;
 use crate::notice::LeaseNotice;
@@ -60,6 +61,7 @@ pub(crate) struct Parts {
     pub(crate) intake: Arc<Intake>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) changes: Arc<Changes>,
+    pub(crate) housekeeping: Housekeeping,
 }
 
 /// The task's state.
@@ -113,7 +115,10 @@ pub(crate) async fn run(
             Some(heard) = hearing.recv() => driver.hear(heard, &mut out),
             Some(notice) = notices.recv() => driver.listen(notice),
             () = driver.parts.outcomes.credit.notified() => {}
-            _ = tick.tick() => driver.connect(),
+            _ = tick.tick() => {
+                driver.parts.housekeeping.tick(now());
+                driver.connect();
+            }
         }
         driver
             .leases

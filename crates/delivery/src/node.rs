@@ -9,6 +9,7 @@ use suppression::Checker;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::now;
 use crate::configured::Configured;
 use crate::connections::Connections;
 use crate::declared::Declared;
@@ -152,6 +153,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         next_hops: next_hops.clone(),
         sites: sites.clone(),
         policies,
+        forgotten_at: now(),
         limits: limits.clone(),
     };
     let pacing = Arc::new(pacer::Parts {
@@ -194,7 +196,6 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
     spawn(over, changes.clone().follow_credentials());
     spawn(over, changes.clone().follow_routes());
     spawn(over, async move { suppressions.follow().await });
-    spawn(over, housekeeping.run());
     Started {
         leasing: leases::Parts {
             queue,
@@ -205,6 +206,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
             intake,
             dispatcher,
             changes,
+            housekeeping,
         },
         notices: noticed,
         knows_pauses,
