@@ -32,6 +32,8 @@ pub const EPOCH_MS: u64 = 1_760_000_000_000;
 
 /// Calm steps in which there must be a leader, and something acknowledged: 200 ticks.
 const HEAL_STEPS: u64 = 600;
+/// Raft messages of this size carry one entry with mail at most.
+const SMALL_MESSAGE_BYTES: u64 = 400;
 /// Calm steps after which an edge has given up whatever it waits for: its two minutes for an append, and some more.
 const GIVE_UP_STEPS: u64 = 7500;
 /// Calm steps, on the average, in which an entry is read, sent, written and answered where messages carry one entry each.
@@ -255,7 +257,9 @@ impl World {
         let takes_mail =
             |world: &World| world.model.committed() > committed && world.model.acked.len() > acked;
         self.steps(HEAL_STEPS)?;
-        for _ in 0..self.entry_steps(behind) / 20 {
+        // An entry with mail fills a small message too.
+        let is_slow = self.knobs.limits.message_bytes <= SMALL_MESSAGE_BYTES;
+        for _ in 0..u64::from(is_slow) * ENTRY_STEPS * behind / 20 {
             if !takes_mail(self) {
                 self.steps(20)?;
             }
