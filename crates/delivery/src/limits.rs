@@ -13,7 +13,7 @@ use proto::v1;
 use resource::Catalog;
 use tokio::sync::Notify;
 
-pub(crate) use flow::{Flow, Hand, Seat};
+pub(crate) use flow::{Capacity, Flow, Seat};
 pub(crate) use provider::Provider;
 pub(crate) use rules::{Rules, Terms};
 
@@ -31,7 +31,7 @@ pub(crate) struct Limits {
     providers: Mutex<HashMap<Arc<str>, Arc<Provider>>>,
     signals: Mutex<Vec<v1::ProviderSignal>>,
     nodes: AtomicU32,
-    pub(crate) hand: Arc<Hand>,
+    pub(crate) capacity: Arc<Capacity>,
     /// Has the flows of mail to all providers together, which pools, tenants and people limit.
     everybody: OnceLock<Arc<Provider>>,
     /// The allocator should hear from this node.
@@ -72,12 +72,18 @@ impl Limits {
     pub(crate) fn provider(&self, via: &RouteKey) -> Arc<Provider> {
         let key = provider::key(via);
         let mut providers = lock(&self.providers);
-        let new = || Arc::new(Provider::new(key.clone(), via, self.hand.clone()));
+        let new = || Arc::new(Provider::new(key.clone(), via, self.capacity.clone()));
         providers.entry(key.clone()).or_insert_with(new).clone()
     }
 
     pub(crate) fn everybody(&self) -> &Arc<Provider> {
-        let new = || Provider::new("*".into(), &RouteKey::Fixed(Vec::new()), self.hand.clone());
+        let new = || {
+            Provider::new(
+                "*".into(),
+                &RouteKey::Fixed(Vec::new()),
+                self.capacity.clone(),
+            )
+        };
         self.everybody.get_or_init(|| Arc::new(new()))
     }
 

@@ -112,7 +112,7 @@ pub(crate) async fn run(parts: Arc<Parts>, informed: watch::Sender<bool>) {
         tokio::select! {
             Some(heard) = heard.recv() => pacer.hear(heard),
             () = parts.limits.news.notified(), if !pacer.has_news => pacer.has_news = true,
-            () = parts.limits.hand.has_room.notified() => parts.parking.wake_lanes(now()),
+            () = parts.limits.capacity.has_room.notified() => parts.parking.wake_lanes(now()),
             Some(Ok(explanation)) = pacer.explaining.join_next() => {
                 pacer.explained.push(explanation);
                 pacer.has_news = true;

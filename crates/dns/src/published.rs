@@ -19,7 +19,7 @@ use crate::{Answer, MxHost, Tlsa, Validated, name};
 const GENERATION_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 type Key = (String, Type, Dnssec);
-type Said = Validated<Answer<Data>>;
+type Resolved = Validated<Answer<Data>>;
 
 /// Answers until their time is over. When the young generation is full it takes the place of the old one.
 #[derive(Debug, Default)]
@@ -27,9 +27,9 @@ pub(crate) struct Cache(Mutex<Generations>);
 
 #[derive(Debug, Default)]
 struct Generations {
-    young: HashMap<Key, (Instant, Said)>,
+    young: HashMap<Key, (Instant, Resolved)>,
     young_bytes: usize,
-    old: HashMap<Key, (Instant, Said)>,
+    old: HashMap<Key, (Instant, Resolved)>,
 }
 
 impl Cache {
@@ -38,46 +38,46 @@ impl Cache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn get(&self, key: &Key, now: Instant) -> Option<Said> {
+    fn get(&self, key: &Key, now: Instant) -> Option<Resolved> {
         let all = self.lock();
-        let (until, said) = all.young.get(key).or_else(|| all.old.get(key))?;
-        (now < *until).then(|| said.clone())
+        let (until, resolved) = all.young.get(key).or_else(|| all.old.get(key))?;
+        (now < *until).then(|| resolved.clone())
     }
 
-    fn insert(&self, key: Key, said: Said, until: Instant) {
+    fn insert(&self, key: Key, resolved: Resolved, until: Instant) {
         let mut all = self.lock();
         if all.young_bytes >= GENERATION_BYTES_MAX {
             all.old = std::mem::take(&mut all.young);
             all.young_bytes = 0;
         }
-        let (bytes, key_bytes) = (bytes(&said), key.0.len());
+        let (bytes, key_bytes) = (bytes(&resolved), key.0.len());
         all.young_bytes += bytes + key_bytes;
-        if let Some((_, replaced)) = all.young.insert(key, (until, said)) {
+        if let Some((_, replaced)) = all.young.insert(key, (until, resolved)) {
             all.young_bytes -= self::bytes(&replaced) + key_bytes;
         }
     }
 }
 
 /// About what an answer takes in a map that is half full.
-fn bytes(said: &Said) -> usize {
+fn bytes(resolved: &Resolved) -> usize {
     let of_record = |data: &Data| match data {
         Data::Text(octets) | Data::Tlsa(Tlsa { data: octets, .. }) => octets.len(),
         Data::Name(name) | Data::Mx(MxHost { host: name, .. }) => name.len(),
         Data::Address(_) => 0,
     };
-    let records = match &said.answer {
+    let records = match &resolved.answer {
         Answer::Found(records) => records.as_slice(),
         _ => &[],
     };
-    2 * size_of::<(Key, Instant, Said)>()
-        + said.expanded.as_ref().map_or(0, String::len)
+    2 * size_of::<(Key, Instant, Resolved)>()
+        + resolved.expanded.as_ref().map_or(0, String::len)
         + size_of_val(records)
         + records.iter().map(of_record).sum::<usize>()
 }
 
 impl Lookup {
     /// The records of a complete name, or of the one that it is an alias of.
-    pub(crate) async fn published(&self, text: &str, kind: Type, dnssec: Dnssec) -> Said {
+    pub(crate) async fn published(&self, text: &str, kind: Type, dnssec: Dnssec) -> Resolved {
         let key = (text.to_ascii_lowercase(), kind, dnssec);
         if let Some(known) = self.published.get(&key, Instant::now()) {
             return known;
@@ -88,10 +88,10 @@ impl Lookup {
         let kind = record_type(kind);
         // Boxed: most questions end in the cache, and callers hold several of these futures.
         match Box::pin(self.follow(&name, kind, dnssec)).await {
-            Ok((said, ttl)) => {
+            Ok((resolved, ttl)) => {
                 let until = Instant::now() + ttl;
-                self.published.insert(key, said.clone(), until);
-                said
+                self.published.insert(key, resolved.clone(), until);
+                resolved
             }
             Err(why) => Validated::insecure(Answer::TempFail(format!("{kind} of {text}: {why}"))),
         }
@@ -103,7 +103,7 @@ impl Lookup {
         name: &Name,
         kind: RecordType,
         dnssec: Dnssec,
-    ) -> Result<(Said, Duration), String> {
+    ) -> Result<(Resolved, Duration), String> {
         let mut query = Query::query(name.clone(), kind);
         let mut secure = dnssec == Dnssec::Asked;
         let mut ttl = POSITIVE_TTL_MAX;
@@ -131,12 +131,12 @@ impl Lookup {
                     }
                 }
             };
-            let said = Validated {
+            let resolved = Validated {
                 answer,
                 secure,
                 expanded: (query.name != *name).then(|| shown(&query.name)),
             };
-            return Ok((said, ttl));
+            return Ok((resolved, ttl));
         }
         Err(format!(
             "it is an alias in a circle, or of more than {ALIASES_MAX} others"

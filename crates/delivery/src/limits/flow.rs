@@ -1,5 +1,5 @@
 //! How much of a tenant's mail for one provider a node keeps in hand. The rest waits in the queue: its lanes are *parked* there, and
-//! woken in turn when there is room. So a slow provider never fills the hand, and no mail travels back and forth while it waits.
+//! woken in turn when there is room. So a slow provider never fills the node, and no mail travels back and forth while it waits.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
@@ -31,9 +31,9 @@ const WAKES_MAX: usize = 1_000;
 /// Lanes that one flow remembers: some 200 octets each. Further ones wake by time.
 const PARKED_MAX: usize = 500_000;
 
-/// What all flows of a node share.
+/// The seats that all flows of a node share.
 #[derive(Debug, Default)]
-pub(crate) struct Hand {
+pub(crate) struct Capacity {
     taken: AtomicUsize,
     /// A flow with parked lanes has room.
     pub(crate) has_room: Notify,
@@ -54,7 +54,7 @@ struct Parked {
 pub(crate) struct Flow {
     pub(crate) tenant: Arc<str>,
     pub(crate) class: Arc<str>,
-    hand: Arc<Hand>,
+    capacity: Arc<Capacity>,
     items: AtomicUsize,
     seats: AtomicUsize,
     /// Items that its rate allows in hand; `usize::MAX` without a rate.
@@ -77,23 +77,23 @@ pub(crate) struct Seat {
 impl Drop for Seat {
     fn drop(&mut self) {
         let flow = &self.flow;
-        flow.hand.taken.fetch_sub(self.seats, Relaxed);
+        flow.capacity.taken.fetch_sub(self.seats, Relaxed);
         flow.seats.fetch_sub(self.seats, Relaxed);
         let left = flow.items.fetch_sub(1, Relaxed) - 1;
         if !flow.has_parked.load(Relaxed) {
             flow.is_slow.fetch_and(left > 0, Relaxed);
         } else if left <= flow.room() / 2 {
-            flow.hand.has_room.notify_one();
+            flow.capacity.has_room.notify_one();
         }
     }
 }
 
 impl Flow {
-    pub(super) fn new(tenant: Arc<str>, class: Arc<str>, hand: Arc<Hand>) -> Flow {
+    pub(super) fn new(tenant: Arc<str>, class: Arc<str>, capacity: Arc<Capacity>) -> Flow {
         Flow {
             tenant,
             class,
-            hand,
+            capacity,
             items: AtomicUsize::new(0),
             seats: AtomicUsize::new(0),
             by_rate: AtomicUsize::new(usize::MAX),
@@ -126,7 +126,7 @@ impl Flow {
 
     /// Items that it may have in hand now.
     fn room(&self) -> usize {
-        let free = SEATS.saturating_sub(self.hand.taken.load(Relaxed));
+        let free = SEATS.saturating_sub(self.capacity.taken.load(Relaxed));
         let each = (self.seats.load(Relaxed) / self.items().max(1)).max(1);
         let room = (free / FREE_PART / each).min(self.by_rate.load(Relaxed));
         room.max(ITEMS_MIN)
@@ -164,7 +164,7 @@ impl Flow {
 
     pub(crate) fn seat(self: Arc<Flow>, octets: usize) -> Seat {
         let seats = 1 + octets / SEAT_OCTETS;
-        self.hand.taken.fetch_add(seats, Relaxed);
+        self.capacity.taken.fetch_add(seats, Relaxed);
         self.seats.fetch_add(seats, Relaxed);
         self.items.fetch_add(1, Relaxed);
         Seat { flow: self, seats }
@@ -255,8 +255,8 @@ impl Flow {
 mod tests {
     use super::*;
 
-    fn flow(hand: &Arc<Hand>, per_hour: Option<u32>) -> Arc<Flow> {
-        let flow = Flow::new("t".into(), "c".into(), hand.clone());
+    fn flow(capacity: &Arc<Capacity>, per_hour: Option<u32>) -> Arc<Flow> {
+        let flow = Flow::new("t".into(), "c".into(), capacity.clone());
         flow.set_rate(per_hour, 1);
         Arc::new(flow)
     }
@@ -281,12 +281,12 @@ mod tests {
     #[test]
     fn slow_flows_leave_room_for_the_next_one_whatever_their_size() {
         for octets in [1_000, 200_000] {
-            let (hand, now) = (Arc::default(), Instant::now());
-            let fill = |_| fill(&flow(&hand, Some(u32::MAX)), "d", octets, now);
+            let (capacity, now) = (Arc::default(), Instant::now());
+            let fill = |_| fill(&flow(&capacity, Some(u32::MAX)), "d", octets, now);
             let seats: Vec<_> = (0..10).map(fill).collect();
-            assert!(hand.taken.load(Relaxed) < SEATS - 100, "{octets}");
+            assert!(capacity.taken.load(Relaxed) < SEATS - 100, "{octets}");
             drop(seats);
-            assert_eq!(hand.taken.load(Relaxed), 0);
+            assert_eq!(capacity.taken.load(Relaxed), 0);
         }
     }
 

@@ -9,7 +9,7 @@ use lease::Lane;
 use pacing::RATE_SPAN;
 use resource::SmartHost;
 
-use super::flow::{Flow, Hand};
+use super::flow::{Capacity, Flow};
 use crate::mutex::lock;
 use crate::resolve::RouteKey;
 
@@ -22,7 +22,7 @@ pub(crate) struct Provider {
     pub(crate) key: Arc<str>,
     /// It is known or declared. There are few of those, so each has its metrics.
     pub(crate) is_named: bool,
-    hand: Arc<Hand>,
+    capacity: Arc<Capacity>,
     state: Mutex<State>,
 }
 
@@ -80,11 +80,11 @@ pub(super) fn key(via: &RouteKey) -> Arc<str> {
 }
 
 impl Provider {
-    pub(super) fn new(key: Arc<str>, via: &RouteKey, hand: Arc<Hand>) -> Provider {
+    pub(super) fn new(key: Arc<str>, via: &RouteKey, capacity: Arc<Capacity>) -> Provider {
         Provider {
             key,
             is_named: via.provider().is_some() || !via.smart_hosts().is_empty(),
-            hand,
+            capacity,
             state: Mutex::default(),
         }
     }
@@ -101,7 +101,11 @@ impl Provider {
         if let Some(flow) = known.find(|flow| *flow.class == *class) {
             return flow.clone();
         }
-        let flow = Arc::new(Flow::new(tenant.into(), class.into(), self.hand.clone()));
+        let flow = Arc::new(Flow::new(
+            tenant.into(),
+            class.into(),
+            self.capacity.clone(),
+        ));
         let of_tenant = state.flows.entry(flow.tenant.clone()).or_default();
         of_tenant.push(flow.clone());
         flow

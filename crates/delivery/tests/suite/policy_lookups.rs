@@ -24,21 +24,21 @@ struct Question<'a> {
     asks_if_signed: bool,
 }
 
-enum Said {
+enum Scripted {
     Record(Vec<u8>),
     NoRecords,
     ServFail,
     Nothing,
 }
 
-fn address(ip: IpAddr) -> Said {
+fn address(ip: IpAddr) -> Scripted {
     match ip {
-        IpAddr::V4(ip) => Said::Record(ip.octets().into()),
+        IpAddr::V4(ip) => Scripted::Record(ip.octets().into()),
         IpAddr::V6(_) => unreachable!("hosts are on 127.0.0.0/8"),
     }
 }
 
-async fn name_server(script: impl Fn(Question<'_>) -> Said + Send + 'static) -> Resolver {
+async fn name_server(script: impl Fn(Question<'_>) -> Scripted + Send + 'static) -> Resolver {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let resolver = Resolver::with_name_servers(&[socket.local_addr().unwrap()]).unwrap();
     tokio::spawn(async move {
@@ -54,14 +54,14 @@ async fn name_server(script: impl Fn(Question<'_>) -> Said + Send + 'static) -> 
                 kind,
                 asks_if_signed: packet[3] & 0x20 != 0,
             }) {
-                Said::Record(data) => {
+                Scripted::Record(data) => {
                     answer[7] = 1;
                     answer.extend([0xc0, 12, 0, kind, 0, 1, 0, 0, 1, 0, 0, data.len() as u8]);
                     answer.extend(data);
                 }
-                Said::NoRecords => {}
-                Said::ServFail => answer[3] |= 2,
-                Said::Nothing => continue,
+                Scripted::NoRecords => {}
+                Scripted::ServFail => answer[3] |= 2,
+                Scripted::Nothing => continue,
             }
             socket.send_to(&answer, from).await.unwrap();
         }
@@ -83,8 +83,8 @@ async fn a_name_server_that_ignores_the_txt_question_holds_mail_once_and_briefly
     let ip = all.world.remote("a.test", defers_once).await.address.ip();
     all.world.resolver = name_server(move |question| match question.kind {
         A => address(ip),
-        TXT => Said::Nothing,
-        _ => Said::NoRecords,
+        TXT => Scripted::Nothing,
+        _ => Scripted::NoRecords,
     })
     .await;
     let node = all.world.node(all.config()).await;
@@ -111,9 +111,9 @@ async fn a_policy_holds_as_soon_as_a_silent_name_server_announces_it() {
     all.world.resolver = name_server(move |question| match question.kind {
         A if question.first_label == b"mta-sts" => address(policy_host[0]),
         A => address(ip),
-        TXT if back.load(Ordering::Relaxed) => Said::Record(b"\x0dv=STSv1; id=1".into()),
-        TXT => Said::Nothing,
-        _ => Said::NoRecords,
+        TXT if back.load(Ordering::Relaxed) => Scripted::Record(b"\x0dv=STSv1; id=1".into()),
+        TXT => Scripted::Nothing,
+        _ => Scripted::NoRecords,
     })
     .await;
     let node = all.world.node(all.config()).await;
@@ -129,8 +129,8 @@ async fn a_policy_holds_as_soon_as_a_silent_name_server_announces_it() {
 async fn mail_is_deferred_where_only_the_validated_mx_lookup_fails() {
     let mut all = Protected::new().await;
     all.world.resolver = name_server(|question| match question.asks_if_signed {
-        true => Said::ServFail,
-        false => Said::NoRecords,
+        true => Scripted::ServFail,
+        false => Scripted::NoRecords,
     })
     .await;
     let node = all.world.node(trusting(&all)).await;

@@ -43,7 +43,7 @@ pub enum About {
 impl About {
     /// What a reply that is no success is about.
     pub fn of(reply: &Reply, stage: Stage, hop: NextHop) -> About {
-        let words = Words::of(&reply.text);
+        let words = ReplyText::of(&reply.text);
         let mut rules = RULES.iter();
         let rule = rules.find(|rule| rule.matches(stage, reply, &words, hop));
         rule.map_or(About::Message, |rule| rule.about)
@@ -85,7 +85,7 @@ enum Status {
 }
 
 impl Rule {
-    fn matches(&self, stage: Stage, reply: &Reply, words: &Words, hop: NextHop) -> bool {
+    fn matches(&self, stage: Stage, reply: &Reply, words: &ReplyText, hop: NextHop) -> bool {
         let code = match self.codes {
             Codes::Any => true,
             Codes::Permanent => reply.is_permanent(),
@@ -114,14 +114,14 @@ impl Status {
 }
 
 /// A reply's text as plain words, lower case, with a space around each. Mail addresses, host names and numbers with dots are
-/// left out: the user `michelo@helo.example` says nothing of HELO. An IP address becomes [`Words::IP`].
-struct Words(String);
+/// left out: the user `michelo@helo.example` says nothing of HELO. An IP address becomes [`ReplyText::IP`].
+struct ReplyText(String);
 
-impl Words {
+impl ReplyText {
     /// Stands for any IP address, also in the table.
     const IP: &'static str = "192.0.2.1";
 
-    fn of(text: &str) -> Words {
+    fn of(text: &str) -> ReplyText {
         let text = text[..text.floor_char_boundary(TEXT_BYTES_READ)].to_ascii_lowercase();
         let mut words = String::from(" ");
         let mut add = |word: &str| {
@@ -134,14 +134,14 @@ impl Words {
                 let piece = piece.trim_end_matches(['.', ':', '!', '?', '\'']);
                 let address = piece.strip_prefix("ipv6:").unwrap_or(piece);
                 if address.parse::<IpAddr>().is_ok() {
-                    add(Words::IP);
+                    add(ReplyText::IP);
                 } else if !piece.contains('.') || piece.starts_with(EXCHANGE) {
                     let plain = piece.split(|c: char| !c.is_alphanumeric() && c != '\'');
                     plain.filter(|word| !word.is_empty()).for_each(&mut add);
                 }
             }
         }
-        Words(words)
+        ReplyText(words)
     }
 
     fn say(&self, phrase: &str) -> bool {

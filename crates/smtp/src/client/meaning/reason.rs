@@ -4,7 +4,7 @@ use events::Reason;
 use mail::{EnhancedCode, Reply};
 
 use super::rules::RULES;
-use super::{About, NextHop, Words};
+use super::{About, NextHop, ReplyText};
 use crate::client::types::Stage;
 
 /// Hosts refuse a sender with the same codes and words as a recipient, and often only after RCPT.
@@ -88,7 +88,7 @@ pub fn reason(code: u16, enhanced: &str, text: &str) -> Reason {
 
 /// The class of a reply that is no success.
 pub fn reason_of(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
-    let words = Words::of(&reply.text);
+    let words = ReplyText::of(&reply.text);
     let says = |phrases: &[&str]| phrases.iter().any(|phrase| words.say(phrase));
     let rule = RULES
         .iter()

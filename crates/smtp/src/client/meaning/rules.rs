@@ -4,7 +4,7 @@ use std::fmt;
 
 use events::Reason;
 
-use super::{About, Codes, Rule, Status, Words};
+use super::{About, Codes, ReplyText, Rule, Status};
 use crate::client::types::Stage;
 
 /// What speaks of rules about who may send, not of an address, a mailbox or content.
@@ -199,7 +199,7 @@ pub(super) const RULES: &[Rule] = &[
     Rule {
         stages: SESSION_OR_ENVELOPE,
         enhanced: POLICY,
-        says: &[Words::IP, "ip"],
+        says: &[ReplyText::IP, "ip"],
         and_says: &[
             "refused",
             "blocked",

@@ -402,7 +402,7 @@ fn a_verdict_is_one_whatever_words_are_in_it() {
 #[test]
 fn a_long_text_costs_little_and_cuts_no_character() {
     let text = format!("550 {}", "ü".repeat(2 * TEXT_BYTES_READ));
-    assert!(Words::of(&reply(&text).text).0.len() <= TEXT_BYTES_READ + 2);
+    assert!(ReplyText::of(&reply(&text).text).0.len() <= TEXT_BYTES_READ + 2);
 }
 
 #[test]
