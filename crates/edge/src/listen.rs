@@ -20,6 +20,10 @@ use crate::tls;
 /// After a failed accept (no file descriptors, most likely) others get time to end.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a starting edge leaves connections in the backlog until a queue node has said which format is in force. Without that it
+/// assumes the oldest: no DSN, and one tenant in a transaction. A queue node that is there answers within milliseconds.
+const QUEUE_AWAITED: Duration = Duration::from_secs(2);
+
 /// A listening socket.
 #[derive(Debug)]
 pub(crate) struct Listener {
@@ -46,6 +50,9 @@ impl Listener {
 
 /// Accepts until the node drains; the listening socket is closed on return.
 pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTracker) {
+    let reached = node.appender.queue.ready(QUEUE_AWAITED);
+    // Readiness reports a queue that is away.
+    let _ = node.draining.run_until_cancelled(reached).await;
     let accept = || node.draining.run_until_cancelled(listener.socket.accept());
     while let Some(accepted) = accept().await {
         match accepted {

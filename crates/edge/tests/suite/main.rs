@@ -12,6 +12,7 @@ mod recipients;
 mod spf;
 #[path = "../../../verify/tests/suite/spf_cases.rs"]
 mod spf_cases;
+mod starting;
 mod submission;
 mod tls;
 mod verification;

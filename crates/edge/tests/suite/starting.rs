@@ -1,0 +1,56 @@
+//! A client that connects before the edge has heard from the queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fake_queue::FakeQueue;
+use proto::client::{ClientConfig, QueueClient};
+use proto::{NodeTls, Role, pki, v1};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::world::{Client, DECLARED, Store, catalog};
+
+#[tokio::test]
+async fn the_first_client_is_served_by_the_format_in_force() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = dir.path().join("ca");
+    pki::init("test", &ca).unwrap();
+    let node = |role, name: &str| {
+        pki::issue(&ca, role, name, &dir.path().join(name)).unwrap();
+        Arc::new(NodeTls::load(&dir.path().join(name)).unwrap())
+    };
+    let queue_tls = node(Role::Queue, "1");
+    let (listener, address) = fake_queue::listen().await;
+    let queue = ClientConfig {
+        endpoints: vec![address.clone()],
+        tls: node(Role::Edge, "edge"),
+        name: "e1".into(),
+    };
+    let queue = QueueClient::giving_up_after(queue, Duration::from_secs(120));
+    let listen = vec!["127.0.0.1:0".parse().unwrap()];
+    let mut config = edge::Config::new("e1", resource::ProcessName::of("mx.test"), listen);
+    config.resolver = dns::Resolver::scripted(dns::Scripted::new());
+    let (_declare, declared) = watch::channel(catalog(DECLARED));
+    let edge = edge::start(config, queue, declared, CancellationToken::new()).unwrap();
+
+    let mut client = Client::connect(edge.addresses()[0]).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let topology = |address: &str| v1::Topology {
+        state_machine: proto::client::STATE_MACHINE,
+        ..fake_queue::alone(address, 4)
+    };
+    let store = Arc::new(Store::default());
+    let _queue = FakeQueue::start_on(listener, address, queue_tls, topology, store);
+
+    assert!(client.reply().await.starts_with("220 "));
+    assert!(client.ask("EHLO [127.0.0.1]").await.starts_with("250"));
+    for command in [
+        "MAIL FROM:<a@client.example> RET=HDRS",
+        "RCPT TO:<b@inbound.example>",
+        "RCPT TO:<c@elsewhere.example>",
+    ] {
+        let reply = client.ask(command).await;
+        assert!(reply.starts_with("250"), "{command}: {reply}");
+    }
+}
