@@ -228,7 +228,12 @@ impl Control {
         health: &Health,
     ) -> Vec<ControlEffect> {
         self.read_creator_note(command);
+        let version = self.state.version_in_force();
         let effects = self.state.apply(command);
+        if self.state.version_in_force() > version {
+            // A new cluster takes two steps, and its edges use the oldest format until the second.
+            self.proposed.remove(&ProposalKind::Version);
+        }
         for effect in &effects {
             match effect {
                 ControlEffect::Created(cluster) => {
