@@ -3,6 +3,7 @@
 //! [`GroupLog::take_wanted`]), or handed out without its octets where Raft needs only its place.
 
 mod budget;
+mod cache;
 mod convert;
 mod snapshot;
 
@@ -14,8 +15,8 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry as RaftEntry, HardState as RaftHardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
+use budget::ENTRY_OVERHEAD;
 pub use budget::{CACHE_BYTES, CacheBudget};
-use budget::{ENTRY_OVERHEAD, weight};
 use convert::{entry_type_of, kind_of};
 pub(crate) use convert::{hard_state_from_log, hard_state_to_log, to_log};
 use wal::{EntryKind, Location, RecoveredEntry, RecoveredGroup};
@@ -287,59 +288,6 @@ impl GroupLog {
             }
         }
         self.fetched = self.fetched.split_off(&self.first());
-    }
-
-    /// A leader's own proposals stay cached until they are handed out: raft-rs counts their data then, and would
-    /// take ever less of them if it were elided.
-    pub(crate) fn pin_from(&mut self, index: u64) {
-        self.pinned_from = index;
-    }
-
-    /// No more entries may come from elsewhere until the disk has taken some; see [`CacheBudget`].
-    pub(crate) fn is_exhausted(&self) -> bool {
-        self.budget.is_exhausted()
-    }
-
-    /// Makes room, from the oldest on, if the node's budget is used up.
-    pub(crate) fn evict(&mut self) {
-        let mut over = self.budget.excess();
-        if over == 0 {
-            return;
-        }
-        let mut gone = Vec::new();
-        for (&index, (context, data)) in self.cached.range(..self.pinned_from) {
-            if over == 0 {
-                break;
-            }
-            let evictable = self
-                .slot(index)
-                .is_none_or(|slot| slot.location.is_some() && slot.kind == EntryKind::Normal);
-            if evictable {
-                over = over.saturating_sub(weight(context, data));
-                gone.push(index);
-            }
-        }
-        for index in gone {
-            if let Some((context, data)) = self.cached.remove(&index) {
-                self.uncount(&context, &data);
-            }
-        }
-    }
-
-    fn cache(&mut self, index: u64, context: Bytes, data: Bytes) {
-        if context.is_empty() && data.is_empty() {
-            return;
-        }
-        self.cached_bytes += weight(&context, &data);
-        self.budget.take(weight(&context, &data));
-        if let Some((context, data)) = self.cached.insert(index, (context, data)) {
-            self.uncount(&context, &data);
-        }
-    }
-
-    fn uncount(&mut self, context: &Bytes, data: &Bytes) {
-        self.cached_bytes -= weight(context, data);
-        self.budget.give_back(weight(context, data));
     }
 
     /// Reads that Raft asked for since the last call.

@@ -11,6 +11,9 @@ use super::{AbortReason, Ack, Action, GroupConfig, Input, Membership, Role, Star
 use crate::storage::{GroupLog, hard_state_from_log};
 use crate::trace;
 
+/// Applied entries that stay cached: a new leader seldom finds a follower further behind, and then reads them from disk.
+const KEPT_ENTRIES: u64 = 32;
+
 /// A proposal that is not committed yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiter {
@@ -324,6 +327,12 @@ impl Group {
             self.unapplied.pop_front();
         }
         self.raw.advance_apply_to(index);
+        // Memory that is used again soon is still in the processor's cache, and is not given back to the system in between.
+        let peers = self.raw.raft.prs().iter().filter(|_| self.leads());
+        let used = peers.fold(index, |least, (_, peer)| least.min(peer.matched));
+        self.raw
+            .mut_store()
+            .evict_to(used.saturating_sub(KEPT_ENTRIES));
     }
 
     fn fetched(&mut self, id: u64, entries: Vec<(u64, Bytes, Bytes)>) {

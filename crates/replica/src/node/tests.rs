@@ -7,6 +7,7 @@ use wal::{HardState, Location};
 use super::*;
 use crate::storage::{CacheBudget, GroupLog};
 
+mod cache;
 mod full;
 mod snapshot;
 
