@@ -110,15 +110,20 @@ impl Group {
         let peers = self.raw.raft.prs().iter();
         let others = peers.filter(|&(&peer, progress)| {
             peer != self.config.peer_id
-                && progress.recent_active
+                && (progress.recent_active || self.is_alive(peer))
                 && self.members.voters.contains(&peer)
                 && !self.full.contains(&peer)
         });
+        // Raft forgets who is active at each check of its quorum; until the next responses, the one that was heard last is taken.
+        let heard = |peer, active| match active {
+            true => u64::MAX,
+            false => self.heard.get(&peer).copied().unwrap_or(0),
+        };
         // Ties go to the lower id, so that a run can be repeated.
         others
-            .map(|(&peer, progress)| (progress.matched, u64::MAX - peer))
+            .map(|(&peer, it)| (heard(peer, it.recent_active), it.matched, u64::MAX - peer))
             .max()
-            .map(|(_, peer)| u64::MAX - peer)
+            .map(|(.., peer)| u64::MAX - peer)
     }
 
     pub(super) fn truncate(&mut self, upto: u64, over_budget: bool) {

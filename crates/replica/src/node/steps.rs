@@ -14,7 +14,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, Conf
 use super::planted::Mutation;
 use super::{Group, Membership};
 
-/// Ticks between two looks: 200 ms, twice a heartbeat.
+/// Ticks between two looks: 200 ms.
 const STEP_TICKS: u64 = 4;
 /// Ticks for which a learner must have been caught up before it is promoted (raft-rs#457): one second.
 const CAUGHT_UP_TICKS: u64 = 20;
@@ -273,7 +273,7 @@ impl Group {
     }
 
     /// Heard of within an election timeout, or this replica.
-    fn is_alive(&self, peer: u64) -> bool {
+    pub(super) fn is_alive(&self, peer: u64) -> bool {
         let heard = self.heard.get(&peer).copied().unwrap_or(0);
         peer == self.config.peer_id
             || self.ticks.saturating_sub(heard) <= self.config.election_ticks.end as u64

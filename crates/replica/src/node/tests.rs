@@ -10,6 +10,7 @@ use crate::storage::{CacheBudget, GroupLog};
 mod cache;
 mod full;
 mod snapshot;
+mod transfer;
 
 fn members(voters: &[u64]) -> Membership {
     Membership {
