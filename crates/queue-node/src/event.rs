@@ -6,7 +6,8 @@
 //!       └────answers──────┘  │  └──────committed───────┘  │ │  └───persisted────┘
 //!                    flush helper                 peers ──┘ └──► peers
 //! ```
-//! Every hop carries batches: a hop costs a wake-up, and on few cores wake-ups are what a message pays for.
+//! Every hop carries batches: a hop costs a wake-up, and on few cores wake-ups are what a message pays for. So whoever
+//! brings a proposal, a peer's message or a finished write does the Raft thread's work itself if it can ([`Mailbox`]).
 
 mod asked;
 mod records;
@@ -22,6 +23,8 @@ use bytes::Bytes;
 use leader::{AppendKind, Failure, GroupOrder, Outgoing, StreamId, Ticket, Unreadable};
 use proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+
+use crate::mailbox::Mailbox;
 
 /// Why a snapshot was not installed. The state is the old one; the replica node opens again with it.
 #[derive(Debug, thiserror::Error)]
@@ -360,7 +363,7 @@ pub struct Mailboxes {
     /// To the state thread.
     pub state: Sender<StateEvent>,
     /// To the Raft thread.
-    pub raft: Sender<RaftEvent>,
+    pub raft: Mailbox<RaftEvent>,
     /// To the Raft thread, without waking it: a group, and the index up to which it is applied.
     pub applied: Sender<(u32, u64)>,
 }

@@ -29,6 +29,7 @@ mod directory;
 pub mod event;
 pub mod identity;
 mod listeners;
+mod mailbox;
 mod peer;
 mod reserved;
 mod run;

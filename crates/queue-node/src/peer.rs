@@ -126,11 +126,11 @@ impl Peers {
         }
     }
 
-    /// Sends messages of a group, each to the node of its `to`. What has no room is dropped.
-    pub fn send(&self, group: u32, messages: Vec<Message>) {
+    /// Sends messages of groups, each to the node of its `to`. What has no room is dropped.
+    pub fn send(&self, messages: impl Iterator<Item = (u32, Message)>) {
         use std::sync::atomic::Ordering;
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
-        for message in messages {
+        for (group, message) in messages {
             let Some(link) = links.get(&node_of(message.to)) else {
                 continue;
             };

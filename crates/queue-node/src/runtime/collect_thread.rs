@@ -209,6 +209,6 @@ impl CollectThread {
 
     fn failed(&self, error: &CollectError) {
         let reason = format!("{error}; this replica node stops for good");
-        let _ = self.to.raft.send(RaftEvent::Failed(reason));
+        self.to.raft.send(RaftEvent::Failed(reason));
     }
 }

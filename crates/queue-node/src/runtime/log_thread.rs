@@ -101,18 +101,22 @@ impl LogThread {
         let mut waiting: VecDeque<WriteTask> = VecDeque::new();
         let mut blocked: Option<Blocked> = None;
         let mut next_scan = Instant::now();
+        let mut busy_at = Instant::now();
         loop {
             let now = Instant::now();
             let pause = match &blocked {
                 Some(blocked) => IDLE_MARK.min(blocked.again.saturating_duration_since(now)),
-                None if waiting.is_empty() => IDLE_MARK,
-                None => Duration::ZERO,
+                None if !waiting.is_empty() => Duration::ZERO,
+                // One wake-up marks the last batch; the next ones find nothing to do before the scan.
+                None if now < busy_at + 2 * IDLE_MARK => IDLE_MARK,
+                None => next_scan.saturating_duration_since(now),
             };
             match self.mail.recv_timeout(pause) {
                 Ok(event) => {
                     if !self.take(event, &mut waiting) {
                         return self.finish(waiting);
                     }
+                    busy_at = Instant::now();
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -121,6 +125,7 @@ impl LogThread {
                 if !self.take(event, &mut waiting) {
                     return self.finish(waiting);
                 }
+                busy_at = Instant::now();
             }
             if std::mem::take(&mut self.may_release) {
                 self.release();
@@ -134,7 +139,9 @@ impl LogThread {
             let written = if waiting.is_empty() || waits {
                 self.mark()
             } else {
-                self.write(&mut waiting)
+                let written = self.write(&mut waiting);
+                busy_at = Instant::now();
+                written
             };
             match written {
                 Ok(_) if waits => {}
@@ -148,7 +155,7 @@ impl LogThread {
                     blocked = Some(Blocked { since, again });
                 }
                 Err(reason) => {
-                    let _ = self.to.raft.send(RaftEvent::Failed(reason));
+                    self.to.raft.send(RaftEvent::Failed(reason));
                     return;
                 }
             }
@@ -237,13 +244,13 @@ impl LogThread {
                     }
                     metrics::histogram!("postroad_log_flush_seconds").record(begun.elapsed());
                     metrics::counter!("postroad_log_bytes_total").increment(bytes as u64);
-                    let _ = self.to.raft.send(RaftEvent::Persisted(written));
+                    self.to.raft.handle(RaftEvent::Persisted(written));
                     // At once: what comes before the next scan could take the room that is kept for settles.
                     self.look_at_room();
                 }
                 Err(WriteError::NoSpace { written, unwritten }) => {
                     if !written.is_empty() {
-                        let _ = self.to.raft.send(RaftEvent::Persisted(written));
+                        self.to.raft.handle(RaftEvent::Persisted(written));
                     }
                     let left = batch
                         .into_iter()
@@ -273,7 +280,7 @@ impl LogThread {
             "the queue's disk is full and mail that was under way stands before the settles that would free it; the \
              mail is dropped (its senders have no answer and try again)",
         );
-        let _ = self.to.raft.send(RaftEvent::Stop);
+        self.to.raft.send(RaftEvent::Stop);
     }
 
     fn failed(&self, error: WriteError) -> Result<bool, String> {
@@ -309,7 +316,7 @@ impl LogThread {
                     }
                 }
             }
-            let _ = raft.send(RaftEvent::Fetched {
+            raft.send(RaftEvent::Fetched {
                 group,
                 id,
                 entries: read,
@@ -319,7 +326,7 @@ impl LogThread {
             // Raft asks again.
             tracing::warn!(group, %error, "cannot start a thread to read entries for a follower");
             let entries = Vec::new();
-            let _ = nothing.send(RaftEvent::Fetched { group, id, entries });
+            nothing.send(RaftEvent::Fetched { group, id, entries });
         }
     }
 
@@ -348,7 +355,7 @@ impl LogThread {
     /// What failed for good ends the node, whoever asked for the write.
     fn tell(&self, error: &WriteError) {
         if let Some(reason) = fatal(error) {
-            let _ = self.to.raft.send(RaftEvent::Failed(reason));
+            self.to.raft.send(RaftEvent::Failed(reason));
         }
     }
 
@@ -394,7 +401,7 @@ impl LogThread {
         if self.directory.own_full() != disk.full {
             self.directory.set_own_full(disk.full);
             let (node, full) = (self.directory.own(), disk.full);
-            let _ = self.to.raft.send(RaftEvent::Full { node, full });
+            self.to.raft.send(RaftEvent::Full { node, full });
         }
         self.health.set_disk(disk);
         disk

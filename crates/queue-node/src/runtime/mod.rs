@@ -4,6 +4,7 @@ mod collect_thread;
 mod control;
 mod handshake;
 mod health;
+mod heartbeats;
 mod helpers;
 mod history;
 mod log_thread;
@@ -38,6 +39,7 @@ use crate::config::{Config, Error};
 use crate::config_broadcaster::ConfigBroadcaster;
 use crate::directory::Directory;
 use crate::event::{Mailboxes, RaftEvent};
+use crate::mailbox::{Mailbox, Panicked};
 use crate::peer::Peers;
 use queue::control::group_of;
 use replica::collect::{BodyReader, CollectEvent};
@@ -82,7 +84,7 @@ impl Threads {
         handshake: &Handshake,
         patience: Duration,
     ) -> Result<Threads, Error> {
-        let (raft, raft_mail) = mpsc::channel();
+        let raft = Mailbox::default();
         let (state, state_mail) = mpsc::channel();
         let (log, log_mail) = mpsc::channel();
         let (applied, applied_mail) = mpsc::channel();
@@ -175,9 +177,10 @@ impl Threads {
         let raft_thread = raft_thread::RaftThread {
             durable,
             groups: recovered.groups,
-            mail: raft_mail,
+            next_tick: Instant::now(),
+            heartbeats: heartbeats::Heartbeats::default(),
             applied: applied_mail,
-            own: mail.raft.clone(),
+            stops: false,
             state: state_outbox::StateOutbox::new(mail.state.clone()),
             led: std::collections::BTreeSet::new(),
             log: log.clone(),
@@ -225,8 +228,13 @@ impl Threads {
         )?;
         let (header_reader, header_answers) = (bodies.clone(), mail.state.clone());
         let header_mender = mender.clone();
+        let (raft_mail, raft_health) = (mail.raft.clone(), health.clone());
         let threads = vec![
-            helpers::spawn("raft", &health, move || raft_thread.run())?,
+            helpers::spawn("raft", &health, move || {
+                if raft_mail.run(raft_thread) == Err(Panicked) {
+                    raft_health.stop_for_good("Raft panicked; its message stands above in the log");
+                }
+            })?,
             helpers::spawn("log", &health, move || log_thread.run())?,
             helpers::spawn("state", &health, move || state_thread.run())?,
             helpers::spawn("collect", &health, move || collect_thread.run())?,
@@ -261,13 +269,13 @@ impl Threads {
     /// Gives leadership away when there is somebody to give it to, and waits for the threads.
     pub async fn end(self, hand_over: bool) -> Result<End, Error> {
         if hand_over && self.health.stopped().is_none() {
-            let _ = self.mail.raft.send(RaftEvent::HandOver);
+            self.mail.raft.send(RaftEvent::HandOver);
             let until = Instant::now() + HAND_OVER;
             while Instant::now() < until && self.directory.leads_any() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
-        let _ = self.mail.raft.send(RaftEvent::Stop);
+        self.mail.raft.send(RaftEvent::Stop);
         let _ = self.mail.state.send(crate::event::StateEvent::Stop);
         let _ = self.collect.send(CollectEvent::Stop);
         let (threads, snapshots, helpers) = (self.threads, self.snapshots, self.helpers);

@@ -1,7 +1,8 @@
 //! The Raft thread: owns the groups of a node, never blocks on disk.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::ops::ControlFlow;
+use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use leader::{Failure, Ticket};
@@ -11,24 +12,24 @@ use queue::control::{CONTROL_GROUP, group_of, node_of};
 use replica::node::{Ack, Action, Group, GroupStatus, Input, Role, SnapshotAction, TICK_MS};
 
 use super::Snapshots;
+use super::heartbeats::Heartbeats;
 use super::state_outbox::StateOutbox;
 use crate::directory::Directory;
 use crate::event::{AppendReply, LogEvent, RaftEvent, SnapshotWork, StateEvent};
+use crate::mailbox::Worker;
 use crate::peer::Peers;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 
-/// Events taken from the mailbox before the groups are drained: one burst costs one round of messages and one write.
-const BURST: usize = 1024;
-
 /// What the Raft thread holds.
 pub struct RaftThread {
     pub groups: BTreeMap<u32, Group>,
-    pub mail: Receiver<RaftEvent>,
+    pub next_tick: Instant,
+    pub heartbeats: Heartbeats,
     /// Group and index up to which the state thread has applied. It is read before each event and tick, and does not wake this thread.
     pub applied: Receiver<(u32, u64)>,
-    /// To its own mailbox.
-    pub own: Sender<RaftEvent>,
+    /// This round is the last.
+    pub stops: bool,
     pub state: StateOutbox,
     /// The groups that this node leads.
     pub led: BTreeSet<u32>,
@@ -45,52 +46,43 @@ pub struct RaftThread {
     pub replies: HashMap<Ticket, AppendReply>,
 }
 
-impl RaftThread {
-    /// Runs until told to stop.
-    pub fn run(mut self) {
-        let mut next_tick = Instant::now() + TICK;
-        loop {
-            let wait = next_tick.saturating_duration_since(Instant::now());
-            let mut more = match self.mail.recv_timeout(wait) {
-                Ok(event) => self.take(event),
-                Err(RecvTimeoutError::Timeout) => true,
-                Err(RecvTimeoutError::Disconnected) => false,
-            };
-            for _ in 0..BURST {
-                let Ok(event) = self.mail.try_recv() else {
-                    break;
-                };
-                more &= self.take(event);
-            }
-            let now = Instant::now();
-            let is_tick = now >= next_tick;
-            if is_tick {
-                self.take_applied();
-                // After a pause (SIGSTOP, a loaded machine) one tick, not a storm of them: an election needs time in
-                // which the others could be heard.
-                next_tick = now + TICK;
-                for group in self.groups.values_mut() {
-                    group.handle(Input::Tick);
-                }
-            }
-            self.drain();
-            if is_tick {
-                self.state.flush();
-            }
-            if !more {
-                return self.stop();
+impl Worker<RaftEvent> for RaftThread {
+    fn round(&mut self, events: Vec<RaftEvent>) -> ControlFlow<(), Instant> {
+        for event in events {
+            self.take(event);
+        }
+        let now = Instant::now();
+        let is_tick = now >= self.next_tick;
+        if is_tick {
+            self.take_applied();
+            // After a pause (SIGSTOP, a loaded machine) one tick, not a storm of them: an election needs time in
+            // which the others could be heard.
+            self.next_tick = now + TICK;
+            for group in self.groups.values_mut() {
+                group.handle(Input::Tick);
             }
         }
+        self.drain();
+        if is_tick {
+            self.peers.send(self.heartbeats.tick());
+            self.state.flush();
+        }
+        if self.stops {
+            self.stop();
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(self.next_tick)
     }
+}
 
+impl RaftThread {
     fn take_applied(&mut self) {
         while let Ok((group, index)) = self.applied.try_recv() {
             self.input(group, Input::Applied { index });
         }
     }
 
-    /// Takes an event; `false` ends the thread.
-    fn take(&mut self, event: RaftEvent) -> bool {
+    fn take(&mut self, event: RaftEvent) {
         // First, because the state thread may have sent the event after it had applied.
         self.take_applied();
         match event {
@@ -181,11 +173,10 @@ impl RaftThread {
             }
             RaftEvent::Failed(reason) => {
                 self.health.stop_for_good(&reason);
-                return false;
+                self.stops = true;
             }
-            RaftEvent::Stop => return false,
+            RaftEvent::Stop => self.stops = true,
         }
-        true
     }
 
     fn input(&mut self, group: u32, input: Input) {
@@ -229,7 +220,7 @@ impl RaftThread {
         }
         if let Some(reason) = aborted {
             self.health.stop_for_good(&reason);
-            let _ = self.own.send(RaftEvent::Stop);
+            self.stops = true;
         }
     }
 
@@ -278,7 +269,10 @@ impl RaftThread {
         entries: &mut Vec<replica::node::Committed>,
     ) {
         match action {
-            Action::Send(messages) => self.peers.send(id, messages),
+            Action::Send(mut messages) => {
+                self.heartbeats.hold(id, &mut messages);
+                self.peers.send(messages.into_iter().map(|m| (id, m)));
+            }
             Action::Unknown { ticket } => self.failed(id, ticket, Failure::Unknown),
             Action::Refused { ticket, why } => self.failed(id, ticket, why.into()),
             Action::Role {
@@ -352,7 +346,7 @@ impl RaftThread {
                 return self.snapshots.send(group, to, id, *message);
             }
             SnapshotAction::Drop { id } => return self.snapshots.drop_made(id),
-            SnapshotAction::Discard { id } => return self.snapshots.discard(group, id),
+            SnapshotAction::Discard { id } => return self.snapshots.discard_later(group, id),
         };
         self.state.send(StateEvent::Snapshot { group, work });
     }
@@ -374,7 +368,7 @@ impl RaftThread {
         }
     }
 
-    fn stop(mut self) {
+    fn stop(&mut self) {
         for group in self.groups.values_mut() {
             group.handle(Input::Stop);
         }

@@ -64,7 +64,7 @@ impl SteerHandler {
         let orders = request.groups.iter().map(order).collect();
         let _ = self.mail.state.send(StateEvent::Orders(orders));
         let (to, replicas) = oneshot::channel();
-        let _ = self.mail.raft.send(RaftEvent::Report(to));
+        self.mail.raft.handle(RaftEvent::Report(to));
         if let Ok(Ok(replicas)) = tokio::time::timeout(ANSWER, replicas).await {
             report.replicas = replicas;
         }

@@ -9,7 +9,7 @@ use proto::{Right, Role, require};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, AppendAnswers, Services};
+use super::{Answers, AppendAnswers, Services, SettleAnswers};
 use crate::event::{MembersCall, Question, RaftEvent, StateEvent, UpgradeAsked};
 
 /// The largest range that one Fetch gives, octets.
@@ -22,7 +22,7 @@ const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 impl Queue for Services {
     type AppendStream = AppendAnswers;
     type LeaseStream = Answers<v1::LeaseEvents>;
-    type SettleStream = Answers<v1::SettleAnswers>;
+    type SettleStream = SettleAnswers;
     type WatchTopologyStream = Answers<v1::Topology>;
 
     async fn append(
@@ -124,7 +124,7 @@ impl Admin for Services {
     ) -> Result<Response<v1::NodeStatus>, Status> {
         require(&request, Right::Admin)?;
         let (to, groups) = oneshot::channel();
-        let _ = self.mail.raft.send(RaftEvent::Status(to));
+        self.mail.raft.send(RaftEvent::Status(to));
         let groups = tokio::time::timeout(ANSWER_TIMEOUT, groups).await;
         // A node that has stopped still says why.
         let groups = groups.ok().and_then(Result::ok).unwrap_or_default();

@@ -6,7 +6,7 @@ use proto::v1::append_request::What;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::{Status, Streaming};
 
-use super::{APPEND_BYTES_MAX, AppendAnswers, Services};
+use super::{APPEND_BYTES_MAX, AppendAnswers, Gathered, Services};
 use crate::event::{AppendCall, AppendReply, StateEvent};
 
 /// What a request costs at the door beside its body: the rows and tasks that wait with it.
@@ -21,7 +21,10 @@ impl Services {
                 tracing::debug!(%status, "an Append stream ended");
             }
         });
-        super::gather(answers, |answers| v1::AppendAnswers { answers })
+        Gathered {
+            answers,
+            frame: |answers| v1::AppendAnswers { answers },
+        }
     }
 
     async fn take_appends(

@@ -1,6 +1,6 @@
 //! The gRPC services of a queue node.
 //!
-//! A long-lived stream is one task that takes frames apart and one that gathers answers; neither decides anything.
+//! A long-lived stream has one task, which takes frames apart and decides nothing.
 //! What a node holds at its door is bounded in octets ([`APPEND_BYTES_MAX`]): beyond it a stream is not read, and
 //! HTTP/2's window tells the client.
 
@@ -15,11 +15,13 @@ mod records;
 mod reserve;
 mod settle;
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::task::{Context, Poll, ready};
 
 use proto::v1;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 
 use crate::config_broadcaster::ConfigBroadcaster;
 use crate::directory::Directory;
@@ -53,7 +55,7 @@ pub struct Services {
     pub(crate) node: u64,
     pub(crate) appends: Arc<Semaphore>,
     pub(crate) settles: Arc<Semaphore>,
-    pub(crate) allocation: tokio::sync::mpsc::Sender<crate::allocation::Event>,
+    pub(crate) allocation: mpsc::Sender<crate::allocation::Event>,
     /// Held while recipients are reserved for a smart host, or a pause is stored.
     pub(crate) reserving: Arc<Mutex<()>>,
     pub(crate) next_stream: Arc<AtomicU64>,
@@ -126,26 +128,24 @@ pub struct PeerRunning {
 /// A gRPC answer stream that is fed by a channel.
 pub(crate) type Answers<T> = tokio_stream::wrappers::ReceiverStream<Result<T, tonic::Status>>;
 
-/// Gathers single answers into frames.
-fn gather<T: Send + 'static, F: Send + 'static>(
-    mut from: tokio::sync::mpsc::UnboundedReceiver<T>,
-    frame: impl Fn(Vec<T>) -> F + Send + 'static,
-) -> Answers<F> {
-    let (to, stream) = tokio::sync::mpsc::channel(FRAMES_AHEAD);
-    tokio::spawn(async move {
-        let mut batch = Vec::new();
-        while from.recv_many(&mut batch, ANSWERS_PER_FRAME).await > 0 {
-            if to
-                .send(Ok(frame(std::mem::take(&mut batch))))
-                .await
-                .is_err()
-            {
-                return;
-            }
-        }
-    });
-    tokio_stream::wrappers::ReceiverStream::new(stream)
+/// A gRPC answer stream whose frames take the answers that wait when HTTP/2 asks for the next one.
+pub struct Gathered<T, F> {
+    answers: mpsc::UnboundedReceiver<T>,
+    frame: fn(Vec<T>) -> F,
 }
 
-/// All of a client stream's answers in one type.
-pub(crate) type AppendAnswers = Answers<v1::AppendAnswers>;
+impl<T, F> tokio_stream::Stream for Gathered<T, F> {
+    type Item = Result<F, tonic::Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut batch = Vec::new();
+        let count = ready!(
+            self.answers
+                .poll_recv_many(cx, &mut batch, ANSWERS_PER_FRAME)
+        );
+        Poll::Ready((count > 0).then(|| Ok((self.frame)(batch))))
+    }
+}
+
+type AppendAnswers = Gathered<v1::AppendAnswer, v1::AppendAnswers>;
+type SettleAnswers = Gathered<v1::SettleAnswer, v1::SettleAnswers>;

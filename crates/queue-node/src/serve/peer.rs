@@ -175,7 +175,7 @@ impl PeerServices {
         let ended = |_| Status::unavailable("this node ends");
         let _permit = running.fetches.acquire().await;
         let (reply, in_log) = oneshot::channel();
-        let _ = running.mail.raft.send(RaftEvent::Locate {
+        running.mail.raft.send(RaftEvent::Locate {
             group,
             index,
             reply,
@@ -228,7 +228,7 @@ impl PeerServices {
             .directory
             .heard(frame.from_node, frame.wall_ms, frame.full, Instant::now())
         {
-            let _ = running.mail.raft.send(RaftEvent::Full {
+            running.mail.raft.send(RaftEvent::Full {
                 node: frame.from_node,
                 full: frame.full,
             });
@@ -246,7 +246,7 @@ impl PeerServices {
                     .directory
                     .digested(found.group, found.index, frame.from_node, digest);
             if running.health.judge(found.group, &judgement) {
-                let _ = running.mail.raft.send(RaftEvent::Stop);
+                running.mail.raft.send(RaftEvent::Stop);
                 let text = "this replica node has stopped: its rows differ from the others'";
                 return Err(Status::unavailable(text));
             }
@@ -265,7 +265,7 @@ impl PeerServices {
             }
             messages.push((group, message));
         }
-        let _ = running.mail.raft.send(RaftEvent::Peer(messages));
+        running.mail.raft.handle(RaftEvent::Peer(messages));
         Ok(())
     }
 }

@@ -6,14 +6,11 @@ use replica::wire::log::{WireError, item_ref, result_from_wire};
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::{Status, Streaming};
 
-use super::{Answers, Services};
+use super::{Gathered, Services, SettleAnswers};
 use crate::event::{SettleCall, SettleReply, StateEvent};
 
 impl Services {
-    pub(super) fn settle_stream(
-        &self,
-        frames: Streaming<v1::SettleFrame>,
-    ) -> Answers<v1::SettleAnswers> {
+    pub(super) fn settle_stream(&self, frames: Streaming<v1::SettleFrame>) -> SettleAnswers {
         let (to, answers) = mpsc::unbounded_channel();
         let services = self.clone();
         tokio::spawn(async move {
@@ -21,7 +18,10 @@ impl Services {
                 tracing::debug!(%status, "a Settle stream ended");
             }
         });
-        super::gather(answers, |answers| v1::SettleAnswers { answers })
+        Gathered {
+            answers,
+            frame: |answers| v1::SettleAnswers { answers },
+        }
     }
 
     async fn take_settles(

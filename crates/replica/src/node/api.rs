@@ -14,7 +14,7 @@ pub const TICK_MS: u64 = 50;
 /// Ticks without a leader after which a follower may campaign, drawn anew each time: 750 ms to 1.25 s. A leader is
 /// missed within a second, and a slow fsync is no reason for an election.
 pub const ELECTION_TICKS: Range<usize> = 15..25;
-/// Ticks between heartbeats: 100 ms, so that several are lost before anyone campaigns.
+/// Ticks between heartbeats: 100 ms. A queue node sends the newest of each group together, every 200 ms.
 pub const HEARTBEAT_TICKS: usize = 2;
 
 /// What one group may use. The defaults are those of a real node; simulation makes them small.

@@ -3,7 +3,7 @@
 //! 1. Followers' append responses, and votes, leave only when the write of their Ready is durable; a Ready without a
 //!    write waits behind the last one that has one.
 //! 2. A leader's messages may leave before its own fsync, but not while its own term or vote is not durable.
-//! 3. Heartbeat responses say nothing about the log and leave at once, under the same condition.
+//! 3. Heartbeat responses say nothing about the log and wait for no write, under the same condition.
 //! 4. Entries are readable before `advance_append_async`.
 //! 5. Whoever waits for a proposal is answered when it is committed, before it is handed out to be applied.
 

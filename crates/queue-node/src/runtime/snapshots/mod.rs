@@ -10,7 +10,6 @@ mod send;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft::eraftpb::Message;
@@ -20,6 +19,7 @@ pub use install::install;
 
 use super::{Health, Helper, Helpers, Mender};
 use crate::event::RaftEvent;
+use crate::mailbox::Mailbox;
 use crate::peer::Peers;
 use replica::node::SnapshotInput;
 use replica::snapshot::Staging;
@@ -55,7 +55,7 @@ struct Incoming {
 struct Inner {
     staging: Staging,
     reader: LogReader,
-    raft: Sender<RaftEvent>,
+    raft: Mailbox<RaftEvent>,
     peers: Peers,
     health: Health,
     runtime: tokio::runtime::Handle,
@@ -78,7 +78,7 @@ impl Snapshots {
     pub fn new(
         data: &std::path::Path,
         reader: LogReader,
-        raft: Sender<RaftEvent>,
+        raft: Mailbox<RaftEvent>,
         peers: Peers,
         health: Health,
         helpers: Helpers,
@@ -111,7 +111,7 @@ impl Snapshots {
     }
 
     fn tell(&self, group: u32, input: SnapshotInput) {
-        let _ = self.0.raft.send(RaftEvent::Snapshot { group, input });
+        self.0.raft.send(RaftEvent::Snapshot { group, input });
     }
 
     fn helper(&self) -> Helper {
@@ -201,13 +201,22 @@ impl Snapshots {
             SnapshotInput::Made { made, .. } => made.iter().for_each(|it| self.drop_made(it.id)),
             SnapshotInput::Staged(message) => {
                 if let Ok(made) = replica::wire::snapshot::from_raft(message.get_snapshot()) {
-                    self.discard(group, made.id);
+                    self.discard_later(group, made.id);
                 }
             }
             SnapshotInput::Progress { .. }
             | SnapshotInput::Sent { .. }
             | SnapshotInput::Installed { .. } => {}
         }
+    }
+
+    /// [`Snapshots::discard`] for Raft, which must not wait while gigabytes are removed.
+    pub fn discard_later(&self, group: u32, id: u64) {
+        let (hub, helper) = (self.clone(), self.helper());
+        self.0.runtime.spawn_blocking(move || {
+            hub.discard(group, id);
+            drop((hub, helper));
+        });
     }
 
     /// What is staged of a group is of no use, or is installed.

@@ -42,7 +42,7 @@ impl StateThread {
                 }
                 control.apply(&entry, context, &self.directory, &self.health);
                 if self.health.stopped().is_some() {
-                    let _ = self.to.raft.send(RaftEvent::Stop);
+                    self.to.raft.send(RaftEvent::Stop);
                 }
                 if let Some(members) = self.control_conf.remove(&entry.index) {
                     control.members_changed(replica::wire::members::to_bytes(&members));
@@ -103,7 +103,7 @@ impl StateThread {
                             entry.index
                         );
                         self.health.stop_for_good(&text);
-                        let _ = self.to.raft.send(RaftEvent::Stop);
+                        self.to.raft.send(RaftEvent::Stop);
                         return;
                     }
                 }
@@ -157,7 +157,7 @@ impl StateThread {
             let own = self.directory.own();
             let judgement = self.directory.digested(group, index, own, found.digest.0);
             if self.health.judge(group, &judgement) {
-                let _ = self.to.raft.send(RaftEvent::Stop);
+                self.to.raft.send(RaftEvent::Stop);
             }
         }
         Some(found.next)
@@ -183,7 +183,7 @@ impl StateThread {
                     entry.index
                 );
                 self.health.stop_for_good(&text);
-                let _ = self.to.raft.send(RaftEvent::Stop);
+                self.to.raft.send(RaftEvent::Stop);
                 Bytes::new()
             }
         }

@@ -41,7 +41,7 @@ impl StateThread {
             // The frozen rows went with it: recovery replays them.
             self.health
                 .reopen(&format!("no thread for the flush of the metadata: {error}"));
-            let _ = self.to.raft.send(RaftEvent::Stop);
+            self.to.raft.send(RaftEvent::Stop);
         }
     }
 
@@ -78,7 +78,7 @@ impl StateThread {
         let control = control.map(|control| (queue::control::CONTROL_GROUP, control.replica()));
         for (group, replica) in shards.chain(control) {
             let applied = self.store.durable_applied(replica);
-            let _ = self.to.raft.send(RaftEvent::Durable { group, applied });
+            self.to.raft.send(RaftEvent::Durable { group, applied });
         }
     }
 
@@ -109,7 +109,7 @@ impl StateThread {
     /// stops for good. `false`: for good.
     pub(super) fn store_failed(&self, what: &str, error: &StoreError) -> bool {
         let reopens = give_up(&self.health, what, error);
-        let _ = self.to.raft.send(RaftEvent::Stop);
+        self.to.raft.send(RaftEvent::Stop);
         reopens
     }
 

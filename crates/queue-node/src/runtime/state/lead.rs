@@ -126,7 +126,7 @@ impl StateThread {
         if !out.proposals.is_empty() {
             let replies = self.replies.at_commit(out.at_commit);
             let proposals = out.proposals;
-            let _ = self.to.raft.send(RaftEvent::Propose {
+            self.to.raft.put(RaftEvent::Propose {
                 group,
                 proposals,
                 replies,

@@ -262,12 +262,14 @@ impl StateThread {
             }
             self.follow_declared();
             self.run_leaders();
+            // The proposals of all leaders at once: they share one write.
+            self.to.raft.work();
             self.flush_if_due();
             self.sweep_if_due();
             if let Some(error) = self.shards.values().find_map(|s| s.rows.error()) {
                 self.health
                     .stop_for_good(&format!("the metadata store failed: {error}"));
-                let _ = self.to.raft.send(RaftEvent::Stop);
+                self.to.raft.send(RaftEvent::Stop);
                 return;
             }
         }

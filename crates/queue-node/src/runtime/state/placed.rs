@@ -37,7 +37,7 @@ impl StateThread {
                 plans.push((order.group, plan(&order.placement)));
             }
         }
-        let _ = self.to.raft.send(RaftEvent::Plans(plans));
+        self.to.raft.put(RaftEvent::Plans(plans));
     }
 
     /// What the log and the metadata call this node's replica of a group.
@@ -63,7 +63,7 @@ impl StateThread {
         match self.make(group, peer, &first, order.placement.version) {
             Ok(made) => {
                 tracing::info!(group, peer, "this node is given a replica");
-                let _ = self.to.raft.send(RaftEvent::Create(Box::new(made)));
+                self.to.raft.send(RaftEvent::Create(Box::new(made)));
             }
             Err(Error::Store(error)) => {
                 self.store_failed(
@@ -75,7 +75,7 @@ impl StateThread {
                 self.health.stop_for_good(&format!(
                     "a replica of group {group} cannot be made: {error}"
                 ));
-                let _ = self.to.raft.send(RaftEvent::Stop);
+                self.to.raft.send(RaftEvent::Stop);
             }
         }
     }
@@ -115,7 +115,7 @@ impl StateThread {
 
     fn destroy(&mut self, group: u32, peer: u64) {
         if self.leaving.insert(group) {
-            let _ = self.to.raft.send(RaftEvent::Destroy { group, peer });
+            self.to.raft.send(RaftEvent::Destroy { group, peer });
         }
     }
 
@@ -231,7 +231,7 @@ impl StateThread {
 
     pub(super) fn propose_control(&self, proposals: Vec<replica::node::Proposal>) {
         if !proposals.is_empty() {
-            let _ = self.to.raft.send(RaftEvent::Propose {
+            self.to.raft.send(RaftEvent::Propose {
                 group: queue::control::CONTROL_GROUP,
                 proposals,
                 replies: Vec::new(),

@@ -17,7 +17,7 @@ impl StateThread {
                     None
                 });
                 let input = SnapshotInput::Made { to, made };
-                let _ = self.to.raft.send(RaftEvent::Snapshot { group, input });
+                self.to.raft.send(RaftEvent::Snapshot { group, input });
             }
             SnapshotWork::Install(made) => {
                 self.installing.insert(group, Some(made));
@@ -123,7 +123,7 @@ impl StateThread {
         let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
         self.snapshots.discard(group, made.id);
         let input = SnapshotInput::Installed { index: made.index };
-        let _ = self.to.raft.send(RaftEvent::Snapshot { group, input });
+        self.to.raft.send(RaftEvent::Snapshot { group, input });
         self.clean();
     }
 
@@ -136,7 +136,7 @@ impl StateThread {
             if let Err(error) = known {
                 // The rows are durable: a program that knows the version goes on with them.
                 self.health.stop_for_good(&error.to_string());
-                let _ = self.to.raft.send(RaftEvent::Stop);
+                self.to.raft.send(RaftEvent::Stop);
             }
             return;
         }
@@ -149,13 +149,13 @@ impl StateThread {
                 "the control group's state in a snapshot cannot be understood: {error}; run the version of postroad that \
                  the other replicas run"
             ));
-            let _ = self.to.raft.send(RaftEvent::Stop);
+            self.to.raft.send(RaftEvent::Stop);
         }
     }
 
     fn reopen(&self, reason: &str) {
         self.health.reopen(reason);
-        let _ = self.to.raft.send(RaftEvent::Stop);
+        self.to.raft.send(RaftEvent::Stop);
     }
 
     /// Removes the rows that snapshots left behind, in a thread that began while nothing was installed. One at a time: what one

@@ -1,0 +1,172 @@
+//! A thread's mailbox whose senders may do the thread's work themselves.
+//!
+//! Waking a thread costs more than most Raft events do. So the worker lies in its mailbox while nobody uses it, and a
+//! sender that finds it there handles the events at once. One thread has the worker at a time, and events are handled in
+//! the order in which they were sent. Nobody waits for the worker but its own thread, which also does what is due by the clock.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// Events handled in one round: they share one set of messages and one write, and a sender is held up for no more.
+const BURST: usize = 1024;
+
+/// Handles the events of a mailbox. It must not block: it also runs inside asynchronous tasks.
+pub trait Worker<E>: Send {
+    /// Handles these events, and whatever is due. Returns when it wants to run again without an event, or that it has ended.
+    fn round(&mut self, events: Vec<E>) -> ControlFlow<(), Instant>;
+}
+
+/// The worker panicked in the thread of a sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Panicked;
+
+/// See the module. Cheap to clone. Events for a worker that has ended are dropped.
+pub struct Mailbox<E>(Arc<Shared<E>>);
+
+struct Shared<E> {
+    inbox: Mutex<Inbox<E>>,
+    changed: Condvar,
+}
+
+struct Inbox<E> {
+    events: VecDeque<E>,
+    /// `None` while a thread uses it, before it is started and after its end.
+    worker: Option<Box<dyn Worker<E>>>,
+    due: Instant,
+    /// The worker's own thread found it in use, and sleeps until it is back.
+    awaited: bool,
+    ended: Option<Result<(), Panicked>>,
+}
+
+impl<E> Clone for Mailbox<E> {
+    fn clone(&self) -> Self {
+        Mailbox(self.0.clone())
+    }
+}
+
+impl<E> Default for Mailbox<E> {
+    fn default() -> Self {
+        Mailbox(Arc::new(Shared {
+            inbox: Mutex::new(Inbox {
+                events: VecDeque::new(),
+                worker: None,
+                due: Instant::now(),
+                awaited: false,
+                ended: None,
+            }),
+            changed: Condvar::new(),
+        }))
+    }
+}
+
+impl<E> Mailbox<E> {
+    /// Has the worker's own thread handle an event.
+    pub fn send(&self, event: E) {
+        self.put(event);
+        self.0.changed.notify_one();
+    }
+
+    /// Handles an event in this thread, unless another one has the worker.
+    pub fn handle(&self, event: E) {
+        self.put(event);
+        self.work();
+    }
+
+    /// Adds an event and wakes nobody: [`Mailbox::work`] must follow.
+    pub fn put(&self, event: E) {
+        let mut inbox = self.lock();
+        if inbox.ended.is_none() {
+            inbox.events.push_back(event);
+        }
+    }
+
+    /// Handles one round of waiting events in this thread, unless another one has the worker.
+    pub fn work(&self) {
+        let inbox = self.lock();
+        if inbox.events.is_empty() || inbox.worker.is_none() {
+            return;
+        }
+        let due = inbox.due;
+        self.round(inbox);
+        let inbox = self.lock();
+        let wakes = inbox.awaited || inbox.due < due || !inbox.events.is_empty();
+        drop(inbox);
+        if wakes {
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Makes this thread the worker's own, until the worker ends.
+    ///
+    /// # Errors
+    /// [`Panicked`].
+    pub fn run(&self, worker: impl Worker<E> + 'static) -> Result<(), Panicked> {
+        let changed = &self.0.changed;
+        let mut inbox = self.lock();
+        inbox.worker = Some(Box::new(worker));
+        loop {
+            if let Some(ended) = inbox.ended {
+                return ended;
+            }
+            let pause = inbox.due.saturating_duration_since(Instant::now());
+            inbox.awaited = inbox.worker.is_none();
+            inbox = if inbox.awaited {
+                changed.wait(inbox).unwrap_or_else(PoisonError::into_inner)
+            } else if inbox.events.is_empty() && !pause.is_zero() {
+                let woken = changed.wait_timeout(inbox, pause);
+                woken.unwrap_or_else(PoisonError::into_inner).0
+            } else {
+                self.round(inbox);
+                self.lock()
+            };
+        }
+    }
+
+    fn round(&self, mut inbox: MutexGuard<'_, Inbox<E>>) {
+        // Declared first, so that the worker has let go of all it holds before anybody hears of its end.
+        let mut end = End(self, Some(Err(Panicked)));
+        let worker = inbox.worker.take();
+        let count = inbox.events.len().min(BURST);
+        let events = inbox.events.drain(..count).collect();
+        drop(inbox);
+        let Some(mut worker) = worker else {
+            end.1 = None;
+            return;
+        };
+        end.1 = match worker.round(events) {
+            ControlFlow::Continue(due) => {
+                let mut inbox = self.lock();
+                (inbox.worker, inbox.due) = (Some(worker), due);
+                None
+            }
+            ControlFlow::Break(()) => Some(Ok(())),
+        };
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inbox<E>> {
+        self.0.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Closes the mailbox when it is dropped with an outcome, as it is by a panic.
+struct End<'a, E>(&'a Mailbox<E>, Option<Result<(), Panicked>>);
+
+impl<E> Drop for End<'_, E> {
+    fn drop(&mut self) {
+        let End(mailbox, outcome) = self;
+        if outcome.is_some() {
+            let mut inbox = mailbox.lock();
+            inbox.ended = outcome.take();
+            // Dropping an event may send another, so the lock goes first.
+            let unhandled = std::mem::take(&mut inbox.events);
+            drop(inbox);
+            drop(unhandled);
+            mailbox.0.changed.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

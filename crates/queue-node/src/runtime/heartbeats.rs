@@ -1,0 +1,79 @@
+//! The heartbeats of all groups, and the responses to those of other nodes, leave together: one frame to each node at each beat.
+//!
+//! Each frame wakes threads on two nodes, which is most of what an idle node costs. To Raft this is a network that delays
+//! and loses some messages; the simulation has such networks.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, MessageType};
+use replica::node::ELECTION_TICKS;
+
+/// Ticks between two beats: 200 ms.
+const BEAT_TICKS: usize = 4;
+
+// Two beats in a row may be lost before a follower campaigns or a leader steps down.
+const _: () = assert!(3 * BEAT_TICKS < ELECTION_TICKS.start);
+
+/// See the module.
+#[derive(Default)]
+pub struct Heartbeats {
+    /// The newest of each group and peer.
+    held: BTreeMap<(u32, u64), Message>,
+    ticks: usize,
+}
+
+impl Heartbeats {
+    /// Takes heartbeats and their responses out of a group's messages.
+    pub fn hold(&mut self, group: u32, messages: &mut Vec<Message>) {
+        use MessageType::{MsgHeartbeat, MsgHeartbeatResponse};
+        let waits =
+            |m: &mut Message| matches!(m.get_msg_type(), MsgHeartbeat | MsgHeartbeatResponse);
+        for message in messages.extract_if(.., waits) {
+            self.held.insert((group, message.to), message);
+        }
+    }
+
+    /// Counts a tick. At a beat it returns what was held, with the group of each.
+    pub fn tick(&mut self) -> impl Iterator<Item = (u32, Message)> + use<> {
+        self.ticks = (self.ticks + 1) % BEAT_TICKS;
+        let due = (self.ticks == 0).then(|| std::mem::take(&mut self.held));
+        let due = due.into_iter().flatten();
+        due.map(|((group, _), message)| (group, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use MessageType::*;
+
+    use super::*;
+
+    fn message(kind: MessageType, to: u64, commit: u64) -> Message {
+        let mut message = Message::default();
+        message.set_msg_type(kind);
+        (message.to, message.commit) = (to, commit);
+        message
+    }
+
+    #[test]
+    fn the_newest_of_each_group_and_peer_leaves_at_the_beat_and_nothing_else_waits() {
+        let mut heartbeats = Heartbeats::default();
+        let urgent = [MsgAppend, MsgAppendResponse, MsgRequestVote].map(|kind| message(kind, 2, 0));
+        let mut messages = vec![message(MsgHeartbeat, 2, 7), message(MsgHeartbeat, 3, 7)];
+        messages.extend(urgent.clone());
+        heartbeats.hold(1, &mut messages);
+        assert_eq!(messages, urgent);
+        heartbeats.hold(1, &mut vec![message(MsgHeartbeat, 2, 8)]);
+        heartbeats.hold(2, &mut vec![message(MsgHeartbeatResponse, 2, 0)]);
+
+        let mut tick = || -> Vec<_> {
+            heartbeats
+                .tick()
+                .map(|(g, m)| (g, m.to, m.commit))
+                .collect()
+        };
+        assert!((1..BEAT_TICKS).all(|_| tick().is_empty()));
+        assert_eq!(tick(), [(1, 2, 8), (1, 3, 7), (2, 2, 0)]);
+        assert!((0..BEAT_TICKS).all(|_| tick().is_empty()));
+    }
+}
