@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! smtp.rs     smtp-source -> Postroad or Postfix -> smtp-sink; systems.rs starts them, load.rs sends and counts
+//! floor.rs    starts tests/floor, which does only what no relay can avoid
 //! compare.rs  CPU per message of two programs, in turns
 //! latency.rs  from the final dot to the 250, beside a bare fdatasync
 //! idle.rs     CPU of a cluster without mail
@@ -28,6 +29,7 @@ mod append;
 mod bare;
 mod compare;
 mod failover;
+mod floor;
 mod history;
 mod idle;
 mod latency;

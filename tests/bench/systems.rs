@@ -12,6 +12,7 @@ use harness::netns::Namespace;
 use harness::postfix::{Postfix, Setup};
 use harness::program::{Cluster, DISK_BYTES, relay_to, start};
 
+use crate::floor;
 use crate::load::{SINK_PORT, SYSTEM};
 
 /// Where the queue nodes of a cluster listen.
@@ -32,6 +33,10 @@ pub enum Kind {
     Up3,
     /// Three queue nodes, an edge and a delivery node, each a process
     Cluster3,
+    /// No mail server: only the SMTP and the fsync that `up1` cannot avoid (tests/floor)
+    Floor1,
+    /// The same for `cluster3`: five processes, TCP between them, three fsynced copies
+    Floor3,
 }
 
 impl Kind {
@@ -43,6 +48,8 @@ impl Kind {
             Kind::Up1 => "postroad up",
             Kind::Up3 => "postroad up x3",
             Kind::Cluster3 => "postroad 3+1+1",
+            Kind::Floor1 => "floor",
+            Kind::Floor3 => "floor 3+1+1",
         }
     }
 }
@@ -58,6 +65,7 @@ enum Running {
     Postfix(Postfix),
     Up(Process),
     Cluster(Cluster),
+    Floor(Vec<Process>),
 }
 
 impl System {
@@ -105,6 +113,8 @@ impl System {
                 Cluster::queue(dir.path(), 3, SHARDS, QUEUE_PORT, &command)?
                     .with_edge_and_delivery(SYSTEM, &files()?, &command)?,
             ),
+            Kind::Floor1 => Running::Floor(floor::alone(dir.path(), namespace)?),
+            Kind::Floor3 => Running::Floor(floor::cluster(dir.path(), namespace)?),
         };
         Ok(System { running, _dir: dir })
     }
@@ -115,6 +125,7 @@ impl System {
             Running::Postfix(postfix) => vec![postfix.pid()],
             Running::Up(process) => vec![process.pid()],
             Running::Cluster(cluster) => cluster.pids(),
+            Running::Floor(processes) => processes.iter().map(Process::pid).collect(),
         }
     }
 }

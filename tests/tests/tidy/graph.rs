@@ -163,6 +163,7 @@ pub const TEST_PACKAGES: &[&str] = &[
     "image",
     "fake-queue",
     "free-port",
+    "floor",
 ];
 
 /// Crates of values and bytes: none of them has a task, a socket, a clock or a random source of its own.

@@ -1,0 +1,63 @@
+//! Messages that travel and are fsynced together: the length of the rest, then each message after its own length.
+
+use crate::smtp::Message;
+
+/// More than `bench` has sessions.
+pub const MESSAGES_MAX: usize = 1024;
+/// Octets of a length.
+const LENGTH: usize = size_of::<u64>();
+
+/// One buffer, used again for each batch.
+#[derive(Default)]
+pub struct Batch {
+    buffer: Vec<u8>,
+    end: usize,
+}
+
+impl Batch {
+    pub fn fill(&mut self, messages: &[Message]) {
+        let rest: usize = messages.iter().map(|m| LENGTH + m.content.len()).sum();
+        self.buffer.clear();
+        self.buffer.extend((rest as u64).to_le_bytes());
+        for Message { content, .. } in messages {
+            self.buffer.extend((content.len() as u64).to_le_bytes());
+            self.buffer.extend_from_slice(content);
+        }
+        self.end = self.buffer.len();
+    }
+
+    /// Where the first octets of a batch are read to.
+    pub fn head(&mut self) -> &mut [u8] {
+        &mut self.grown_to(LENGTH)[..]
+    }
+
+    /// Where the others are read to, after [`Batch::head`].
+    pub fn rest(&mut self) -> &mut [u8] {
+        let rest = length(&self.buffer).map_or(0, |(length, _)| length);
+        &mut self.grown_to(LENGTH + rest)[LENGTH..]
+    }
+
+    pub fn octets(&self) -> &[u8] {
+        &self.buffer[..self.end]
+    }
+
+    pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.octets()[LENGTH..];
+        std::iter::from_fn(move || {
+            let (length, after) = length(rest)?;
+            rest = &after[length..];
+            Some(&after[..length])
+        })
+    }
+
+    fn grown_to(&mut self, end: usize) -> &mut [u8] {
+        self.buffer.resize(self.buffer.len().max(end), 0);
+        self.end = end;
+        &mut self.buffer[..end]
+    }
+}
+
+fn length(octets: &[u8]) -> Option<(usize, &[u8])> {
+    let (length, rest) = octets.split_first_chunk::<LENGTH>()?;
+    Some((u64::from_le_bytes(*length) as usize, rest))
+}

@@ -1,0 +1,94 @@
+//! The three copies. Each is one thread that blocks, so no thread wakes another.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use crate::batch::Batch;
+
+/// The log is written beforehand and overwritten in a circle, so an fsync changes no metadata.
+const LOG_BYTES: u64 = 64 << 20;
+/// Each batch begins on a page of its own, so that no fsynced page is written again.
+const PAGE: u64 = 4096;
+/// The other processes listen after this long at most.
+const START_LIMIT: Duration = Duration::from_secs(30);
+
+pub struct Log {
+    file: File,
+    at: u64,
+}
+
+impl Log {
+    pub fn create(path: &str) -> io::Result<Log> {
+        let mut file = File::create(path)?;
+        for _ in 0..LOG_BYTES / PAGE {
+            file.write_all(&[0; PAGE as usize])?;
+        }
+        file.sync_all()?;
+        Ok(Log { file, at: 0 })
+    }
+
+    pub fn sync(&mut self, batch: &Batch) -> io::Result<()> {
+        let length = (batch.octets().len() as u64).next_multiple_of(PAGE);
+        if self.at + length > LOG_BYTES {
+            self.at = 0;
+        }
+        self.file.write_all_at(batch.octets(), self.at)?;
+        self.at += length;
+        self.file.sync_data()
+    }
+}
+
+/// Answers the edge when its own copy and the first follower's are fsynced.
+pub fn lead(listen: &str, file: &str, followers: [&str; 2], delivery: &str) -> io::Result<()> {
+    let (mut log, mut batch) = (Log::create(file)?, Batch::default());
+    let (mut first, mut second) = (connect(followers[0])?, connect(followers[1])?);
+    let (mut delivery, mut edge) = (connect(delivery)?, accept(listen)?);
+    let mut second_owes = false;
+    loop {
+        read(&mut edge, &mut batch)?;
+        first.write_all(batch.octets())?;
+        second.write_all(batch.octets())?;
+        log.sync(&batch)?;
+        first.read_exact(&mut [0])?;
+        edge.write_all(&[1])?;
+        delivery.write_all(batch.octets())?;
+        // It may be one batch behind.
+        if std::mem::replace(&mut second_owes, true) {
+            second.read_exact(&mut [0])?;
+        }
+    }
+}
+
+pub fn follow(listen: &str, file: &str) -> io::Result<()> {
+    let (mut log, mut batch) = (Log::create(file)?, Batch::default());
+    let mut leader = accept(listen)?;
+    loop {
+        read(&mut leader, &mut batch)?;
+        log.sync(&batch)?;
+        leader.write_all(&[1])?;
+    }
+}
+
+pub fn connect(address: &str) -> io::Result<TcpStream> {
+    let begun = Instant::now();
+    loop {
+        match TcpStream::connect(address) {
+            Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
+            Err(error) if begun.elapsed() > START_LIMIT => return Err(error),
+            Err(_) => std::thread::sleep(Duration::from_millis(20)),
+        }
+    }
+}
+
+fn accept(address: &str) -> io::Result<TcpStream> {
+    let (stream, _) = TcpListener::bind(address)?.accept()?;
+    stream.set_nodelay(true).map(|()| stream)
+}
+
+fn read(from: &mut TcpStream, batch: &mut Batch) -> io::Result<()> {
+    from.read_exact(batch.head())?;
+    from.read_exact(batch.rest())
+}

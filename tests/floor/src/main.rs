@@ -1,0 +1,101 @@
+//! The least that a relay of Postroad's shape does for a message. `bench` measures it beside Postroad, to tell what the machine
+//! costs from what the program costs.
+//!
+//! It reads a message by SMTP, fsyncs it before the 250, and sends it on by SMTP. As five processes it also carries the message
+//! over TCP to three copies, one batch at a time, and answers when the leader's and the first follower's are fsynced: its CPU is
+//! near the least, its rate and latency are not. It has no TLS, gRPC, Raft, checksums, envelopes, leases, retries or history,
+//! records no delivery, and cannot read its log again: it is no mail server.
+//!
+//! ```text
+//! floor alone    LISTEN NEXT-HOP FILE
+//! floor edge     LISTEN LEADER
+//! floor leader   LISTEN FILE FOLLOWER FOLLOWER DELIVERY
+//! floor follower LISTEN FILE
+//! floor delivery LISTEN NEXT-HOP
+//! ```
+
+mod batch;
+mod copies;
+mod smtp;
+
+use std::io;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc::unbounded_channel;
+
+use batch::Batch;
+use copies::Log;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> io::Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    match arguments[..] {
+        ["alone", listen, next_hop, file] => alone(listen, next_hop, file).await,
+        ["edge", listen, leader] => edge(listen, leader).await,
+        ["leader", listen, file, first, second, delivery] => {
+            copies::lead(listen, file, [first, second], delivery)
+        }
+        ["follower", listen, file] => copies::follow(listen, file),
+        ["delivery", listen, next_hop] => delivery(listen, next_hop).await,
+        _ => Err(io::Error::other(
+            "unknown arguments: tests/floor/src/main.rs lists the roles",
+        )),
+    }
+}
+
+async fn alone(listen: &str, next_hop: &str, file: &str) -> io::Result<()> {
+    let (mut log, next_hop) = (Log::create(file)?, smtp::NextHop::new(next_hop));
+    let (to, mut accepted) = unbounded_channel();
+    let (synced, mut durable) = unbounded_channel();
+    std::thread::spawn(move || {
+        let (mut messages, mut batch) = (Vec::new(), Batch::default());
+        while accepted.blocking_recv_many(&mut messages, batch::MESSAGES_MAX) > 0 {
+            batch.fill(&messages);
+            log.sync(&batch).expect("the log can be written");
+            let _ = synced.send(std::mem::take(&mut messages));
+        }
+    });
+    tokio::spawn(async move {
+        while let Some(messages) = durable.recv().await {
+            for smtp::Message { content, durable } in messages {
+                let _ = durable.send(());
+                next_hop.send(content);
+            }
+        }
+    });
+    smtp::serve(listen, to).await
+}
+
+async fn edge(listen: &str, leader: &str) -> io::Result<()> {
+    let leader = copies::connect(leader)?;
+    leader.set_nonblocking(true)?;
+    let mut leader = TcpStream::from_std(leader)?;
+    let (to, mut accepted) = unbounded_channel();
+    let append = async {
+        let (mut messages, mut batch) = (Vec::new(), Batch::default());
+        while accepted.recv_many(&mut messages, batch::MESSAGES_MAX).await > 0 {
+            batch.fill(&messages);
+            leader.write_all(batch.octets()).await?;
+            leader.read_exact(&mut [0]).await?;
+            for message in messages.drain(..) {
+                let _ = message.durable.send(());
+            }
+        }
+        Ok(())
+    };
+    tokio::try_join!(smtp::serve(listen, to), append).map(drop)
+}
+
+async fn delivery(listen: &str, next_hop: &str) -> io::Result<()> {
+    let (mut leader, _) = TcpListener::bind(listen).await?.accept().await?;
+    let (next_hop, mut batch) = (smtp::NextHop::new(next_hop), Batch::default());
+    loop {
+        leader.read_exact(batch.head()).await?;
+        leader.read_exact(batch.rest()).await?;
+        for content in batch.messages() {
+            next_hop.send(content.to_vec());
+        }
+    }
+}
