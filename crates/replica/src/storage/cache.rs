@@ -13,7 +13,7 @@ impl GroupLog {
         self.pinned_from = index;
     }
 
-    /// No more entries may come from elsewhere until the disk has taken some; see [`CacheBudget`].
+    /// No more entries may come from elsewhere until the disk has taken some; see [`super::CacheBudget`].
     pub(crate) fn is_exhausted(&self) -> bool {
         self.budget.is_exhausted()
     }
