@@ -1,3 +1,5 @@
+//! The mailbox with real threads.
+
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::Duration;
