@@ -1,9 +1,10 @@
 //! `postroad status`: nodes, shards, leaders, disks.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use proto::CallError;
 use proto::v1::NodeStatus;
+use proto::{CallError, QueueClient};
 use serde_json::{Value, json};
 
 use super::table::{plain, size, table};
@@ -13,13 +14,16 @@ use crate::settings::{self, Output};
 
 type Asked = (String, Result<NodeStatus, CallError>);
 
+/// A node of a new cluster hears of its leaders before it has their addresses, which the control group sends twice a second.
+const ADDRESSES_WAIT: Duration = Duration::from_secs(2);
+
 /// Asks every node.
 ///
 /// # Errors
 /// Code 1 when a shard has no leader or a node stopped or did not answer, 3 when no node answered.
 pub async fn run(settings: settings::Status) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let asked = client.admin().statuses().await;
+    let asked = ask(&client).await;
     match settings.output {
         Output::Json => print_json(&json!({
             "nodes": asked.iter().map(node_json).collect::<Vec<_>>()
@@ -27,6 +31,29 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
         Output::Table => print(&asked, settings.verbose),
     }
     judge(&asked)
+}
+
+async fn ask(client: &QueueClient) -> Vec<Asked> {
+    let asked = client.admin().statuses().await;
+    let unasked = unasked_leaders(&asked);
+    if unasked.is_empty() {
+        return asked;
+    }
+    let mut topology = client.topology();
+    let listed = topology.wait_for(|view| unasked.iter().all(|n| view.nodes().contains_key(n)));
+    let _ = tokio::time::timeout(ADDRESSES_WAIT, listed).await;
+    client.admin().statuses().await
+}
+
+/// The leaders that the answers name and that gave no answer themselves, if every node that was asked answered.
+fn unasked_leaders(asked: &[Asked]) -> Vec<u64> {
+    let answers = asked.iter().map(|(_, status)| status.as_ref().ok());
+    let answers: Vec<&NodeStatus> = answers.collect::<Option<_>>().unwrap_or_default();
+    let groups = answers.iter().flat_map(|status| &status.groups);
+    groups
+        .map(|group| group.leader_node)
+        .filter(|leader| *leader != 0 && answers.iter().all(|status| status.node != *leader))
+        .collect()
 }
 
 fn print(asked: &[Asked], verbose: bool) {
@@ -194,5 +221,37 @@ fn judge(asked: &[Asked]) -> Result<(), Failure> {
             "{some} of {} queue nodes do not take part; the queue works without them, but bears fewer failures",
             asked.len()
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::GroupStatus;
+
+    use super::*;
+
+    fn answer(node: u64, leaders: &[u64]) -> Asked {
+        let group = |leader: &u64| GroupStatus {
+            leader_node: *leader,
+            ..GroupStatus::default()
+        };
+        let status = NodeStatus {
+            node,
+            groups: leaders.iter().map(group).collect(),
+            ..NodeStatus::default()
+        };
+        (format!("node-{node}:7100"), Ok(status))
+    }
+
+    #[test]
+    fn a_leader_is_waited_for_when_it_was_not_asked_but_not_when_it_is_down() {
+        assert_eq!(unasked_leaders(&[answer(3, &[1, 0, 3])]), [1]);
+        assert!(unasked_leaders(&[answer(3, &[1]), answer(1, &[1])]).is_empty());
+        let silent = CallError::GaveUp {
+            seconds: 5,
+            last: "connection refused".into(),
+        };
+        let down = ("node-1:7100".to_owned(), Err(silent));
+        assert!(unasked_leaders(&[answer(3, &[1]), down]).is_empty());
     }
 }
