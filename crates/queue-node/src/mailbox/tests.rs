@@ -96,6 +96,20 @@ fn an_event_that_arrives_while_a_sender_works_is_handled_afterwards() {
     assert_eq!(it.next().0, Some(1));
 }
 
+/// Otherwise it would sleep without a timeout, and Raft would get no more ticks.
+#[test]
+fn the_thread_is_woken_when_a_sender_returns_the_worker_that_it_waits_for() {
+    let it = Started::new();
+    let ((release, until), mailbox) = (channel(), it.mailbox.clone());
+    thread::spawn(move || mailbox.handle(Event::Block(until)));
+    it.until(|inbox| inbox.worker.is_none());
+    // As its timeout would.
+    it.mailbox.0.changed.notify_one();
+    it.until(|inbox| inbox.awaited);
+    drop(release);
+    it.until(|inbox| !inbox.awaited);
+}
+
 #[test]
 fn the_thread_keeps_a_time_that_was_set_in_a_senders_round() {
     let it = Started::new();
