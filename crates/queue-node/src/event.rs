@@ -6,8 +6,8 @@
 //!       └────answers──────┘  │  └──────committed───────┘  │ │  └───persisted────┘
 //!                    flush helper                 peers ──┘ └──► peers
 //! ```
-//! Every hop carries batches: a hop costs a wake-up, and on few cores wake-ups are what a message pays for. So whoever
-//! brings a proposal, a peer's message or a finished write does the Raft thread's work itself if it can ([`Mailbox`]).
+//! Waking a thread is expensive, so events travel in batches. If Raft is free, the sender of a proposal, a peer's message
+//! or a finished write handles that event in its own thread ([`Mailbox`]).
 
 mod asked;
 mod records;

@@ -1,4 +1,4 @@
-//! The Raft thread: owns the groups of a node, never blocks on disk.
+//! The Raft groups of a node. They run in the Raft thread or in a sender's ([`crate::mailbox`]), and never block on disk.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
