@@ -35,6 +35,7 @@ use crate::chunk_sizes::ChunkSizes;
 use crate::held::Holdable;
 use crate::inspect::Inspection;
 use crate::memory::{Memory, Share};
+use crate::shard_runs::ShardRuns;
 use crate::submitted::Header;
 use crate::tls::NegotiatedTls;
 
@@ -51,6 +52,7 @@ pub(crate) struct Appender {
     /// Name of this node.
     pub node: Arc<str>,
     pub chunk_after: Duration,
+    pub runs: ShardRuns,
 }
 
 /// Who brings a message.
@@ -268,7 +270,7 @@ impl Incoming {
         if let Some((reply, why)) = self.failed.take() {
             return Outcome::Refused(self.upload_id(), reply, why);
         }
-        let Some(place) = self.draw_id().await else {
+        let Some(place) = self.draw(true).await else {
             return Outcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };
         let facts = self.facts(place.id, commit, priority);
@@ -343,6 +345,11 @@ impl Incoming {
     /// Draws the message's id, once. It fixes the shard for good, so it needs the count of shards; `None`: no queue node told it in
     /// time.
     pub async fn draw_id(&mut self) -> Option<Place> {
+        self.draw(false).await
+    }
+
+    /// Only a message that is appended at once joins a run: uploads in one shard would share its limit for them.
+    async fn draw(&mut self, joins_run: bool) -> Option<Place> {
         if let Some(place) = self.outgoing.place() {
             return Some(place);
         }
@@ -351,7 +358,14 @@ impl Incoming {
         if view.shards() == 0 {
             view = queue.ready(GIVE_UP).await.ok()?;
         }
-        let id = queue.new_message_id(unix_millis(), rand::random());
+        let mut random = rand::random();
+        if joins_run {
+            random = self
+                .appender
+                .runs
+                .join(random, view.shards(), Instant::now());
+        }
+        let id = queue.new_message_id(unix_millis(), random);
         let shard = view.shard_of(id);
         let place = Place { id, shard };
         self.outgoing.draw(place, &mut self.gathered);

@@ -54,6 +54,7 @@ mod proxy;
 mod quota;
 mod ready;
 mod session;
+mod shard_runs;
 mod submitted;
 mod tls;
 
@@ -147,6 +148,7 @@ pub fn start(
         memory,
         node: config.name.as_str().into(),
         chunk_after: config.chunk_after,
+        runs: Default::default(),
     };
     let call_forward =
         CallForward::new(config.resolver.clone(), config.ask).map_err(EdgeError::Tls)?;

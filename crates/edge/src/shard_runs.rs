@@ -1,0 +1,65 @@
+//! Messages that end at about the same time go to the same shard, so that they share frames and flushes, and the settle of one
+//! leaves with the append of the next. Each run draws its shard at random.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Messages of one run at most: one Append frame.
+const RUN_MESSAGES_MAX: u32 = 32;
+/// Items that a delivery node takes for a next hop with 20 connections. Each shard hands out only its part of them at once, so a
+/// longer run would leave connections idle.
+const NEXT_HOP_ITEMS: u32 = 160;
+/// How long a run lasts at most: a slow shard holds up few messages, and a trickle of mail spreads message by message.
+const RUN_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// The current run of a node. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct ShardRuns(Arc<Mutex<Option<Run>>>);
+
+struct Run {
+    octet: u8,
+    until: Instant,
+    messages: u32,
+}
+
+impl ShardRuns {
+    /// The random bits for a message id. Their last octet names the shard, and is replaced by that of the current run.
+    pub fn join(&self, random: u128, shards: u32, now: Instant) -> u128 {
+        let mut run = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let most = (NEXT_HOP_ITEMS / shards.max(1)).min(RUN_MESSAGES_MAX);
+        run.take_if(|run| run.messages >= most || now >= run.until);
+        let run = run.get_or_insert(Run {
+            octet: random as u8,
+            until: now + RUN_TIME_MAX,
+            messages: 0,
+        });
+        run.messages += 1;
+        random & !0xff | u128::from(run.octet)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_ends_by_its_count_or_its_time_and_changes_only_the_last_octet() {
+        let (runs, start) = (ShardRuns::default(), Instant::now());
+        assert_eq!(runs.join(0xa01, 4, start), 0xa01);
+        for _ in 1..RUN_MESSAGES_MAX {
+            assert_eq!(runs.join(0xb02, 4, start), 0xb01);
+        }
+        assert_eq!(runs.join(0xc03, 4, start), 0xc03);
+        assert_eq!(runs.join(0xd04, 4, start + RUN_TIME_MAX / 2), 0xd03);
+        assert_eq!(runs.join(0xe05, 4, start + RUN_TIME_MAX), 0xe05);
+    }
+
+    #[test]
+    fn a_run_is_no_longer_than_a_shards_part_of_a_next_hop() {
+        for (shards, expected) in [(1, 32), (16, 10), (256, 1)] {
+            let (runs, now) = (ShardRuns::default(), Instant::now());
+            let in_first = (1..100).filter(|random| runs.join(*random, shards, now) == 1);
+            assert_eq!(in_first.count(), expected, "{shards} shards");
+        }
+    }
+}
