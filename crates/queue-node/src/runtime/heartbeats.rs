@@ -6,20 +6,12 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
-use replica::node::ELECTION_TICKS;
-
-/// Ticks between two beats: 200 ms.
-const BEAT_TICKS: usize = 4;
-
-// Two beats in a row may be lost before a follower campaigns or a leader steps down.
-const _: () = assert!(3 * BEAT_TICKS < ELECTION_TICKS.start);
 
 /// See the module.
 #[derive(Default)]
 pub struct Heartbeats {
     /// The newest of each group and peer.
     held: BTreeMap<(u32, u64), Message>,
-    ticks: usize,
 }
 
 impl Heartbeats {
@@ -33,11 +25,9 @@ impl Heartbeats {
         }
     }
 
-    /// Counts a tick. At a beat it returns what was held, with the group of each.
-    pub fn tick(&mut self) -> impl Iterator<Item = (u32, Message)> + use<> {
-        self.ticks = (self.ticks + 1) % BEAT_TICKS;
-        let due = (self.ticks == 0).then(|| std::mem::take(&mut self.held));
-        let due = due.into_iter().flatten();
+    /// Returns what was held, with the group of each.
+    pub fn take(&mut self) -> impl Iterator<Item = (u32, Message)> + use<> {
+        let due = std::mem::take(&mut self.held).into_iter();
         due.map(|((group, _), message)| (group, message))
     }
 }
@@ -66,14 +56,11 @@ mod tests {
         heartbeats.hold(1, &mut vec![message(MsgHeartbeat, 2, 8)]);
         heartbeats.hold(2, &mut vec![message(MsgHeartbeatResponse, 2, 0)]);
 
-        let mut tick = || -> Vec<_> {
-            heartbeats
-                .tick()
-                .map(|(g, m)| (g, m.to, m.commit))
-                .collect()
-        };
-        assert!((1..BEAT_TICKS).all(|_| tick().is_empty()));
-        assert_eq!(tick(), [(1, 2, 8), (1, 3, 7), (2, 2, 0)]);
-        assert!((0..BEAT_TICKS).all(|_| tick().is_empty()));
+        let held: Vec<_> = heartbeats
+            .take()
+            .map(|(g, m)| (g, m.to, m.commit))
+            .collect();
+        assert_eq!(held, [(1, 2, 8), (1, 3, 7), (2, 2, 0)]);
+        assert_eq!(heartbeats.take().count(), 0);
     }
 }

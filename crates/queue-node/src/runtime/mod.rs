@@ -18,6 +18,7 @@ mod snapshots;
 mod state;
 mod state_outbox;
 pub mod steer;
+mod ticks;
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -177,7 +178,7 @@ impl Threads {
         let raft_thread = raft_thread::RaftThread {
             durable,
             groups: recovered.groups,
-            next_tick: Instant::now(),
+            ticks: ticks::Ticks::new(Instant::now()),
             heartbeats: heartbeats::Heartbeats::default(),
             applied: applied_mail,
             stops: false,

@@ -3,28 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::sync::mpsc::{Receiver, Sender};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use leader::{Failure, Ticket};
 use proto::v1;
 use proto::v1::AppendOutcome;
 use queue::control::{CONTROL_GROUP, group_of, node_of};
-use replica::node::{Ack, Action, Group, GroupStatus, Input, Role, SnapshotAction, TICK_MS};
+use replica::node::{Ack, Action, Group, GroupStatus, Input, Role, SnapshotAction};
 
 use super::Snapshots;
 use super::heartbeats::Heartbeats;
 use super::state_outbox::StateOutbox;
+use super::ticks::{BEAT_TICKS, Tick, Ticks};
 use crate::directory::Directory;
 use crate::event::{AppendReply, LogEvent, RaftEvent, SnapshotWork, StateEvent};
 use crate::mailbox::Worker;
 use crate::peer::Peers;
 
-const TICK: Duration = Duration::from_millis(TICK_MS);
-
 /// What the Raft thread holds.
 pub struct RaftThread {
     pub groups: BTreeMap<u32, Group>,
-    pub next_tick: Instant,
+    pub ticks: Ticks,
     pub heartbeats: Heartbeats,
     /// Group and index up to which the state thread has applied. It is read before each event and tick, and does not wake this thread.
     pub applied: Receiver<(u32, u64)>,
@@ -48,34 +47,42 @@ pub struct RaftThread {
 
 impl Worker<RaftEvent> for RaftThread {
     fn round(&mut self, events: Vec<RaftEvent>) -> ControlFlow<(), Instant> {
+        let overdue = self.ticks.overdue(Instant::now());
+        (0..overdue).for_each(|_| self.tick());
         for event in events {
             self.take(event);
         }
-        let now = Instant::now();
-        let is_tick = now >= self.next_tick;
-        if is_tick {
-            self.take_applied();
-            // After a pause (SIGSTOP, a loaded machine) one tick, not a storm of them: an election needs time in
-            // which the others could be heard.
-            self.next_tick = now + TICK;
-            for group in self.groups.values_mut() {
-                group.handle(Input::Tick);
-            }
+        let tick = self.ticks.due(Instant::now());
+        if tick.is_some() {
+            self.tick();
         }
         self.drain();
-        if is_tick {
-            self.peers.send(self.heartbeats.tick());
+        if tick == Some(Tick::Beat) {
+            self.peers.send(self.heartbeats.take());
+            let mut groups = self.groups.values();
+            if !groups.any(|group| group.may_campaign_within(BEAT_TICKS)) {
+                self.ticks.defer();
+            }
+        }
+        if tick.is_some() || overdue > 0 {
             self.state.flush();
         }
         if self.stops {
             self.stop();
             return ControlFlow::Break(());
         }
-        ControlFlow::Continue(self.next_tick)
+        ControlFlow::Continue(self.ticks.wake())
     }
 }
 
 impl RaftThread {
+    fn tick(&mut self) {
+        self.take_applied();
+        for group in self.groups.values_mut() {
+            group.handle(Input::Tick);
+        }
+    }
+
     fn take_applied(&mut self) {
         while let Ok((group, index)) = self.applied.try_recv() {
             self.input(group, Input::Applied { index });
@@ -254,7 +261,7 @@ impl RaftThread {
             tickets: std::mem::take(tickets),
             entries: std::mem::take(entries),
         };
-        // A follower's entries are applied with the next other event, or at the next tick.
+        // A follower's entries are applied with the next other event, or at the latest with the next beat.
         match is_awaited {
             true => self.state.send(event),
             false => self.state.hold(event, bytes),

@@ -8,6 +8,7 @@ use super::*;
 use crate::storage::{CacheBudget, GroupLog};
 
 mod cache;
+mod campaign;
 mod full;
 mod snapshot;
 mod transfer;

@@ -56,6 +56,12 @@ impl Group {
         self.take_step();
     }
 
+    /// Whether so many ticks without a message could start an election.
+    pub fn may_campaign_within(&self, ticks: usize) -> bool {
+        let silent = self.raw.raft.election_elapsed;
+        !self.leads() && silent + ticks >= self.config.election_ticks.start
+    }
+
     /// Ticks since the oldest write that is not durable was submitted.
     fn oldest_write_age(&self) -> u64 {
         // What waits for a snapshot does not wait for the disk.

@@ -1,0 +1,127 @@
+//! When Raft ticks. While no election can be near, the ticks between two beats wake no thread: they are caught up on before
+//! the next event, so every group counts the same ticks before the same events.
+
+use std::time::{Duration, Instant};
+
+use replica::node::{ELECTION_TICKS, TICK_MS};
+
+const TICK: Duration = Duration::from_millis(TICK_MS);
+
+/// Ticks between two beats, at which heartbeats leave: 200 ms.
+pub const BEAT_TICKS: usize = 4;
+
+// Two beats in a row may be lost before a follower campaigns or a leader steps down.
+const _: () = assert!(3 * BEAT_TICKS < ELECTION_TICKS.start);
+
+/// See the module.
+pub struct Ticks {
+    next: Instant,
+    since_beat: usize,
+    /// The ticks before the next beat wake no thread.
+    deferred: bool,
+}
+
+/// A tick that is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tick {
+    Plain,
+    Beat,
+}
+
+impl Ticks {
+    /// The first tick is due at `now`.
+    pub fn new(now: Instant) -> Ticks {
+        Ticks {
+            next: now,
+            since_beat: 0,
+            deferred: false,
+        }
+    }
+
+    /// Lets the ticks before the next beat wait.
+    pub fn defer(&mut self) {
+        self.deferred = true;
+    }
+
+    /// Takes the deferred ticks whose time has passed.
+    pub fn overdue(&mut self, now: Instant) -> usize {
+        let before = self.since_beat;
+        while self.waiting() > 0 && now >= self.next {
+            self.since_beat += 1;
+            self.next += TICK;
+        }
+        self.since_beat - before
+    }
+
+    /// Takes the next tick if it is due. After a pause (SIGSTOP, a loaded machine) there is one beside the deferred ones, not a storm of them:
+    /// an election needs time in which the others could be heard.
+    pub fn due(&mut self, now: Instant) -> Option<Tick> {
+        if self.waiting() > 0 || now < self.next {
+            return None;
+        }
+        self.next = now + TICK;
+        self.since_beat = (self.since_beat + 1) % BEAT_TICKS;
+        self.deferred = false;
+        Some(match self.since_beat {
+            0 => Tick::Beat,
+            _ => Tick::Plain,
+        })
+    }
+
+    /// When the thread must run without an event.
+    pub fn wake(&self) -> Instant {
+        self.next + TICK * self.waiting() as u32
+    }
+
+    fn waiting(&self) -> usize {
+        match self.deferred {
+            true => BEAT_TICKS - 1 - self.since_beat,
+            false => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Ticks that have just given a beat, and the time of it.
+    fn at_a_beat() -> (Ticks, Instant) {
+        let mut ticks = Ticks::new(Instant::now());
+        for _ in 1..BEAT_TICKS {
+            assert_eq!(ticks.due(ticks.wake()), Some(Tick::Plain));
+        }
+        let beat = ticks.wake();
+        assert_eq!(ticks.due(beat), Some(Tick::Beat));
+        (ticks, beat)
+    }
+
+    #[test]
+    fn deferred_ticks_are_counted_at_the_next_event_and_the_beat_keeps_its_time() {
+        let (mut ticks, beat) = at_a_beat();
+        ticks.defer();
+        assert_eq!(ticks.wake(), beat + 4 * TICK);
+        let event = beat + 5 * TICK / 2;
+        assert_eq!((ticks.overdue(event), ticks.due(event)), (2, None));
+        let wake = ticks.wake();
+        assert_eq!(wake, beat + 4 * TICK);
+        assert_eq!(
+            (ticks.overdue(wake), ticks.due(wake)),
+            (1, Some(Tick::Beat))
+        );
+        assert_eq!(ticks.wake(), wake + TICK, "each beat decides anew");
+    }
+
+    #[test]
+    fn a_long_pause_brings_at_most_the_ticks_of_one_beat() {
+        for (defers, expected) in [(false, (0, Tick::Plain)), (true, (3, Tick::Beat))] {
+            let (mut ticks, beat) = at_a_beat();
+            if defers {
+                ticks.defer();
+            }
+            let now = beat + Duration::from_secs(60);
+            assert_eq!((ticks.overdue(now), ticks.due(now).unwrap()), expected);
+            assert_eq!((ticks.overdue(now), ticks.due(now)), (0, None));
+        }
+    }
+}
