@@ -14,7 +14,7 @@ use crate::digests::{Digests, Judgement};
 mod lead;
 mod versions;
 
-/// A node that was heard of within this time is up: every stream says something each second.
+/// A node that was heard of within this time is up: its stream of small messages says something each second.
 const HEARD_LATELY: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Shared by all threads of a node.

@@ -1,6 +1,7 @@
 //! The two gRPC services of a queue node: for replicas, and for clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use history_service::History;
 use proto::v1::admin_server::AdminServer;
@@ -17,6 +18,9 @@ use crate::serve::{PeerServices, Services};
 
 type Server = tokio::task::JoinHandle<()>;
 
+/// A replica that connects pings often, because it must notice a dead connection. This side only frees what such a connection holds.
+const PEER_PING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Serves replicas until `stop`; at `cut` connections are taken no more.
 pub(super) fn serve_peers(
     config: &Config,
@@ -28,7 +32,8 @@ pub(super) fn serve_peers(
     let service = PeerServer::new(peers)
         .max_decoding_message_size(proto::tls::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
-    let server = proto::tls::server().add_service(service);
+    let mut server = proto::tls::server().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
+    let server = server.add_service(service);
     let incoming = proto::incoming(listener, config.tls.clone()).until(cut);
     Ok(tokio::spawn(async move {
         if let Err(error) = server

@@ -39,7 +39,7 @@ const FRAMES_AHEAD: usize = 4;
 /// Pause before a broken stream is opened again.
 const RECONNECT: Duration = Duration::from_millis(100);
 
-/// A stream says at least this often how this node is (wall clock, room on its disk).
+/// The stream of small messages says at least this often how this node is (wall clock, room on its disk).
 const IDLE_FRAME: Duration = Duration::from_secs(1);
 
 /// A replica without a connection is told after this: one that is started again is back sooner.
@@ -241,7 +241,7 @@ impl Route {
                     Ok(()) => tell_at = Instant::now(),
                     Err(_) => return Ok(()),
                 },
-                () = tokio::time::sleep(IDLE_FRAME) => {}
+                () = tokio::time::sleep(IDLE_FRAME), if bytes.is_none() => {}
             }
             let now = Instant::now();
             let mut told = Vec::new();

@@ -28,8 +28,11 @@ const ASK_AGAIN: Duration = Duration::from_millis(300);
 /// First nodes that are started together find each other within this time; a wait that is longer is worth a line of the log.
 const START_TOGETHER: Duration = Duration::from_secs(5);
 
-/// Pause between rounds once it takes part: who started anew is known after this.
+/// Pause between rounds once it takes part.
 const INTRODUCE_AGAIN: Duration = Duration::from_secs(5);
+
+/// A node that has answered is left out of the rounds for so long: each costs a TLS handshake, and one that starts anew introduces itself.
+const ANSWER_HOLDS: Duration = Duration::from_secs(60);
 
 /// An introduction that is not answered within this time counts as not heard.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -244,12 +247,20 @@ impl Handshake {
 
     /// Tells the others again and again who this node is; a refusal is logged, and this node's frames are dropped.
     pub async fn repeat(self, config: Config) {
+        let mut answered: BTreeMap<(u64, String), Instant> = BTreeMap::new();
         loop {
-            for (node, address) in self.addresses(&config) {
-                if node != config.node
-                    && let Err(Error::Refused(text)) = self.introduce(&config, node, &address).await
-                {
-                    tracing::error!(node, text, "another replica refuses this node");
+            answered.retain(|_, at| at.elapsed() < ANSWER_HOLDS);
+            for other in self.addresses(&config) {
+                let (node, address) = (other.0, &other.1);
+                if node == config.node || answered.contains_key(&other) {
+                    continue;
+                }
+                match self.introduce(&config, node, address).await {
+                    Ok(_) => drop(answered.insert(other, Instant::now())),
+                    Err(Error::Refused(text)) => {
+                        tracing::error!(node, text, "another replica refuses this node");
+                    }
+                    Err(_) => {}
                 }
             }
             tokio::time::sleep(INTRODUCE_AGAIN).await;
