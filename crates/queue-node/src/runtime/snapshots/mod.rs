@@ -50,6 +50,8 @@ struct Incoming {
     octets: u64,
     /// Octets of the disk that it takes in all, staged and in the log.
     needed: u64,
+    /// Its file is being removed.
+    is_discarded: bool,
 }
 
 struct Inner {
@@ -210,7 +212,7 @@ impl Snapshots {
         }
     }
 
-    /// [`Snapshots::discard`] for Raft, which must not wait while gigabytes are removed.
+    /// [`Snapshots::discard`] for Raft and for tasks, which must not wait while gigabytes are removed.
     pub fn discard_later(&self, group: u32, id: u64) {
         let (hub, helper) = (self.clone(), self.helper());
         self.0.runtime.spawn_blocking(move || {
@@ -221,13 +223,15 @@ impl Snapshots {
 
     /// What is staged of a group is of no use, or is installed.
     pub fn discard(&self, group: u32, id: u64) {
-        let mut incoming = self.incoming();
-        if incoming.get(&group).is_some_and(|it| it.id == id) {
-            if let Err(error) = self.0.staging.remove_group(group) {
-                tracing::warn!(group, %error, "cannot remove a staged snapshot; retrying at the next start");
-            }
-            incoming.remove(&group);
+        // It keeps the group's place until its file is gone, but not the lock: tasks take that.
+        match self.incoming().get_mut(&group) {
+            Some(it) if it.id == id && !it.is_discarded => it.is_discarded = true,
+            _ => return,
         }
+        if let Err(error) = self.0.staging.remove_group(group) {
+            tracing::warn!(group, %error, "cannot remove a staged snapshot; retrying at the next start");
+        }
+        self.incoming().remove(&group);
     }
 }
 

@@ -34,7 +34,7 @@ impl Drop for Place {
     fn drop(&mut self) {
         if !self.keep {
             metrics::counter!("postroad_snapshots_total", "outcome" => "refused").increment(1);
-            self.hub.discard(self.group, self.id);
+            self.hub.discard_later(self.group, self.id);
         }
     }
 }
@@ -99,8 +99,13 @@ impl Snapshots {
             .sum();
         has_room(&self.0.health.disk(), needed, others)?;
         let id = made.id;
-        let octets = 0;
-        incoming.insert(group, Incoming { id, octets, needed });
+        let it = Incoming {
+            id,
+            octets: 0,
+            needed,
+            is_discarded: false,
+        };
+        incoming.insert(group, it);
         Ok(Place {
             hub: self.clone(),
             group,
