@@ -1,11 +1,12 @@
-//! `postroad up`: everything in one process, over the same connections as between machines.
+//! `postroad up`: everything in one process. Edge and delivery hand mail to the queue directly; replicas, and all other calls, use
+//! the same connections as between machines.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use proto::client::ClientConfig;
+use proto::client::{ClientConfig, LocalNodes};
 use proto::{NodeTls, QueueClient};
 use resource::AuthUse;
 use tokio_util::sync::CancellationToken;
@@ -38,9 +39,10 @@ pub async fn run(settings: settings::Up) -> Result<(), Failure> {
     let opened = first_start::open(&settings.data, settings.replicas)?;
     opened.follow();
 
+    let local = LocalNodes::default();
     let mut queues = Vec::new();
     for node in &opened.installation.nodes {
-        let config = queue_config(&settings, &opened, node)?;
+        let config = queue_config(&settings, &opened, node, &local)?;
         let times = match &files {
             Some((_, files)) => RetryTimes::Files(files.declared.clone()),
             None => RetryTimes::Queue,
@@ -57,7 +59,7 @@ pub async fn run(settings: settings::Up) -> Result<(), Failure> {
     config.auth = AuthUse::Optional;
     role::set_client_addresses(&settings.clients, &mut config);
     config.log_addresses = settings.logs.log_addresses;
-    let queue = client(&opened, proto::Role::Edge)?;
+    let queue = client(&opened, proto::Role::Edge, &local)?;
     let at_edge = match &files {
         Some((dir, files)) => {
             let role = proto::Role::Edge;
@@ -75,7 +77,7 @@ pub async fn run(settings: settings::Up) -> Result<(), Failure> {
     config.smtp_port = settings.resolver.smtp_port.unwrap_or(config.smtp_port);
     config.tls_ca = settings.resolver.tls_ca.clone();
     config.ipv4_only = settings.resolver.ipv4_only;
-    let queue = client(&opened, proto::Role::Delivery)?;
+    let queue = client(&opened, proto::Role::Delivery, &local)?;
     let (seal, role) = (Some(opened.seal_dir()), proto::Role::Delivery);
     let followed = match &files {
         Some((dir, files)) => {
@@ -130,18 +132,20 @@ fn load(opened: &Opened, name: &str) -> Result<Arc<NodeTls>, Failure> {
     Ok(tls)
 }
 
-fn client(opened: &Opened, role: proto::Role) -> Result<QueueClient, Failure> {
-    Ok(QueueClient::new(ClientConfig {
+fn client(opened: &Opened, role: proto::Role, local: &LocalNodes) -> Result<QueueClient, Failure> {
+    let config = ClientConfig {
         endpoints: opened.installation.nodes.iter().map(Node::client).collect(),
         tls: load(opened, role.as_str())?,
         name: "up".into(),
-    }))
+    };
+    Ok(QueueClient::beside(config, local.clone()))
 }
 
 fn queue_config(
     settings: &settings::Up,
     opened: &Opened,
     node: &Node,
+    local: &LocalNodes,
 ) -> Result<queue_node::Config, Failure> {
     let installation = &opened.installation;
     let initial: BTreeMap<u64, String> = installation
@@ -163,6 +167,7 @@ fn queue_config(
         listen_client: on_loopback(node.client_port),
         advertise_peer: node.peer(),
         advertise_client: node.client(),
+        local: local.clone(),
         replication_factor: initial.len() as u32,
         initial_cluster: initial,
         initial_state: queue_node::InitialState::New,

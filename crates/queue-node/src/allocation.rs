@@ -44,11 +44,24 @@ struct Term {
     inquiries: Inquiries,
 }
 
-/// Starts the task. It ends with the last sender.
-pub(crate) fn spawn(directory: Directory, documents: ConfigBroadcaster) -> mpsc::Sender<Event> {
+/// Starts the task, which ends with the last sender. It has its own thread: a run over thousands of sites would hold up Raft's frames.
+pub(crate) fn spawn(
+    directory: Directory,
+    documents: ConfigBroadcaster,
+) -> std::io::Result<mpsc::Sender<Event>> {
     let (to, events) = mpsc::channel(EVENTS_WAITING_MAX);
-    tokio::spawn(run(directory, documents, events));
-    to
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_time();
+    let (tell, started) = std::sync::mpsc::channel();
+    let thread = std::thread::Builder::new().name("allocator".into());
+    thread.spawn(move || match builder.build() {
+        Ok(runtime) => {
+            drop(tell);
+            runtime.block_on(run(directory, documents, events));
+        }
+        Err(error) => drop(tell.send(error)),
+    })?;
+    started.recv().map_or(Ok(to), Err)
 }
 
 async fn run(

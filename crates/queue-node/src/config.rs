@@ -68,6 +68,8 @@ pub struct Config {
     pub advertise_peer: String,
     /// What clients are told to connect to.
     pub advertise_client: String,
+    /// Where clients in this process find the node while it is open.
+    pub local: proto::client::LocalNodes,
     /// The first nodes with their peer addresses; the same on each of them.
     pub initial_cluster: BTreeMap<u64, String>,
     /// What an empty data directory means.

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, Error};
 use crate::listeners::{serve_clients, serve_peers};
 use crate::runtime::{End, FETCHES_AT_ONCE, Handshake, Threads, quarantine, steer};
-use crate::serve::{PeerRunning, PeerServices, Services};
+use crate::serve::{LocalServices, PeerRunning, PeerServices, Services};
 
 /// A replica node without space is opened again after this.
 const REOPEN: Duration = Duration::from_secs(5);
@@ -136,6 +136,15 @@ async fn run_once(
         node.config_broadcaster.clone(),
         config.shards,
     );
+    let services = services.map_err(|source| Error::System {
+        what: "cannot start the thread that shares out delivery limits".into(),
+        source,
+    })?;
+    let local = Arc::new(LocalServices {
+        services: services.clone(),
+        cut: cut.clone(),
+    });
+    let _registered = config.local.register(&config.advertise_client, local);
     let client_server = serve_clients(
         config,
         services,

@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
+use futures::StreamExt;
 use prost::Message;
-use tonic::{Status, Streaming};
 
+use super::Opened;
 use super::lane::{Frames, Kind, Lane};
-use super::route::Channel;
+use super::route::Link;
 use super::{AppendTries, Node, QueueClient};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::append_request::What;
@@ -64,7 +65,7 @@ pub(super) async fn append(client: &QueueClient, shard: u32, what: What) -> Appe
 impl Node {
     fn appends(&self, client: &QueueClient) -> &Lane<Appends> {
         self.appends
-            .get_or_init(|| Lane::new(&self.address, self.channel.clone(), client.topology()))
+            .get_or_init(|| Lane::new(self.link.clone(), client.topology()))
     }
 }
 
@@ -104,12 +105,12 @@ impl Kind for Appends {
         AppendFrame { requests }
     }
 
-    async fn open(
-        channel: Channel,
-        frames: Frames<Appends>,
-    ) -> Result<Streaming<AppendAnswers>, Status> {
-        let mut stub = Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(stub.append(frames).await?.into_inner())
+    async fn open(link: Link, frames: Frames<Appends>) -> Opened<AppendAnswers> {
+        if let Some((node, role)) = link.local() {
+            return node.append(role, frames.map(Ok).boxed());
+        }
+        let mut stub = Stub::new(link.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        Ok(stub.append(frames).await?.into_inner().boxed())
     }
 
     fn answers(answers: AppendAnswers) -> Vec<AppendAnswer> {

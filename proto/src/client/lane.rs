@@ -1,6 +1,6 @@
 //! A lane: one long-lived stream of frames to one node, and the answers to them by request id.
 //!
-//! Requests wait in a queue until HTTP/2 asks for the next frame; that takes what is there, up to the frame's limits.
+//! Requests wait in a queue until HTTP/2, or a node in this process, asks for the next frame; that takes what is there, up to the frame's limits.
 //! So a frame is full exactly when the connection is busy, and nothing waits for a timer. A request is *written* from
 //! the moment that a frame takes it: if the stream breaks then, nobody knows whether it took effect.
 
@@ -11,13 +11,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
-use tonic::{Status, Streaming};
 
-use super::route::Channel;
-use super::{Reply, TopologyView, explain, is_final};
+use super::route::Link;
+use super::{Opened, Reply, TopologyView, explain, is_final};
 
 /// How often requests that nobody waits for any more, or not any longer, are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,10 +36,8 @@ pub(crate) trait Kind: Send + Sync + Sized + 'static {
     fn shard(request: &Self::Request) -> u32;
     fn set_id(request: &mut Self::Request, id: u64);
     fn frame(requests: Vec<Self::Request>) -> Self::Frame;
-    fn open(
-        channel: Channel,
-        frames: Frames<Self>,
-    ) -> impl Future<Output = Result<Streaming<Self::Answers>, Status>> + Send;
+    fn open(link: Link, frames: Frames<Self>)
+    -> impl Future<Output = Opened<Self::Answers>> + Send;
     fn answers(answers: Self::Answers) -> Vec<Self::Answer>;
     fn id(answer: &Self::Answer) -> u64;
 }
@@ -99,11 +96,7 @@ impl<K: Kind> Drop for Lane<K> {
 }
 
 impl<K: Kind> Lane<K> {
-    pub(crate) fn new(
-        address: &str,
-        channel: Channel,
-        view: watch::Receiver<Arc<TopologyView>>,
-    ) -> Lane<K> {
+    pub(crate) fn new(link: Link, view: watch::Receiver<Arc<TopologyView>>) -> Lane<K> {
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 queue: VecDeque::new(),
@@ -116,8 +109,7 @@ impl<K: Kind> Lane<K> {
             work: Notify::new(),
         });
         let run = Run {
-            address: address.to_owned(),
-            channel,
+            link,
             view,
             shared: shared.clone(),
             said: String::new(),
@@ -165,7 +157,7 @@ impl<K: Kind> Lane<K> {
     }
 }
 
-/// What tonic takes frames from.
+/// What a stream takes its frames from.
 pub(crate) struct Frames<K: Kind> {
     shared: Arc<Shared<K>>,
     stream: u64,
@@ -211,8 +203,7 @@ impl<K: Kind> Stream for Frames<K> {
 
 /// The task behind a lane.
 struct Run<K: Kind> {
-    address: String,
-    channel: Channel,
+    link: Link,
     view: watch::Receiver<Arc<TopologyView>>,
     shared: Arc<Shared<K>>,
     said: String,
@@ -228,7 +219,7 @@ impl<K: Kind> Run<K> {
             if why != self.said {
                 // Whether the queue can be reached is told by who follows it.
                 tracing::debug!(
-                    address = self.address,
+                    address = self.link.address,
                     stream = K::NAME,
                     reason = why,
                     "lost the stream to a queue node"
@@ -254,7 +245,7 @@ impl<K: Kind> Run<K> {
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
-        let mut opening = std::pin::pin!(K::open(self.channel.clone(), frames));
+        let mut opening = std::pin::pin!(K::open(self.link.clone(), frames));
         let opened = loop {
             tokio::select! {
                 opened = &mut opening => break opened,
@@ -272,15 +263,15 @@ impl<K: Kind> Run<K> {
         self.said.clear();
         let why = loop {
             tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(answers)) => settle_all(&self.shared, K::answers(answers)),
-                    Ok(None) => break "it ended the stream".to_owned(),
-                    Err(status) => break explain(&status),
+                answer = answers.next() => match answer {
+                    Some(Ok(answers)) => settle_all(&self.shared, K::answers(answers)),
+                    None => break "it ended the stream".to_owned(),
+                    Some(Err(status)) => break explain(&status),
                 },
                 _ = sweep.tick() => sweep_expired(&self.shared, Instant::now()),
                 Ok(()) = self.view.changed() => {
                     let now = self.view.borrow_and_update().clone();
-                    give_back_moved(&self.shared, &self.address, &before, &now);
+                    give_back_moved(&self.shared, &self.link.address, &before, &now);
                     before = now;
                 }
             }

@@ -5,11 +5,12 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
-use super::{CALL_TIMEOUT, QueueClient};
+use super::route::Link;
+use super::{CALL_TIMEOUT, FrameStream, Opened, QueueClient};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{LeaseEvent, LeaseEvents, LeaseFrame, LeaseHello, LeaseRequest, lease_request};
@@ -36,22 +37,23 @@ impl QueueClient {
         let what = Some(lease_request::What::Hello(hello));
         // The first of REQUESTS_WAITING_MAX places, and the receiver is in scope.
         let _ = ask.try_send(LeaseRequest { what });
-        let mut stub = Stub::new(node.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let opened = tokio::time::timeout(CALL_TIMEOUT, stub.lease(Requests { requests }));
-        let frames = opened.await.map_err(|_| {
-            Status::unavailable(format!(
-                "{address} gave no Lease stream for {} s",
-                CALL_TIMEOUT.as_secs()
-            ))
-        })??;
-        Ok((
-            ask,
-            LeaseStream {
-                frames: frames.into_inner(),
-                events: VecDeque::new(),
-            },
-        ))
+        let frames = open(&node.link, Requests { requests }).await?;
+        let events = VecDeque::new();
+        Ok((ask, LeaseStream { frames, events }))
     }
+}
+
+async fn open(link: &Link, requests: Requests) -> Opened<LeaseEvents> {
+    if let Some((node, role)) = link.local() {
+        return node.lease(role, requests.map(Ok).boxed());
+    }
+    let mut stub = Stub::new(link.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let opened = tokio::time::timeout(CALL_TIMEOUT, stub.lease(requests)).await;
+    let frames = opened.map_err(|_| {
+        let (address, seconds) = (&link.address, CALL_TIMEOUT.as_secs());
+        Status::unavailable(format!("{address} gave no Lease stream for {seconds} s"))
+    })??;
+    Ok(frames.into_inner().boxed())
 }
 
 /// Takes what is there into one frame.
@@ -71,10 +73,15 @@ impl Stream for Requests {
 }
 
 /// Events of a queue node; ends with the stream, after an error if it broke.
-#[derive(Debug)]
 pub struct LeaseStream {
-    frames: Streaming<LeaseEvents>,
+    frames: FrameStream<LeaseEvents>,
     events: VecDeque<LeaseEvent>,
+}
+
+impl std::fmt::Debug for LeaseStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LeaseStream").finish_non_exhaustive()
+    }
 }
 
 impl Stream for LeaseStream {

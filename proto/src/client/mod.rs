@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use tonic::Status;
 use ulid::Ulid;
 
+use crate::Role;
 use crate::tls::{NodeTls, causes};
 use crate::v1::{NotLeader, append_request};
 
@@ -29,6 +30,7 @@ mod fetch;
 mod history;
 mod lane;
 mod lease;
+mod local;
 mod members;
 mod pacing;
 mod records;
@@ -47,6 +49,7 @@ pub use config::{
 };
 pub use history::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient, Page};
 pub use lease::LeaseStream;
+pub use local::{FrameStream, LocalNode, LocalNodes, Opened, Registration};
 pub use records::{
     KeyChanges, KeyWatch, RECORD_GETS_MAX, RECORD_KEY_MAX, RECORD_VALUE_MAX,
     RECORD_WRITE_OCTETS_MAX, RECORD_WRITES_MAX, RECORDS_SINCE, RecordsClient, Written,
@@ -61,7 +64,7 @@ pub use waiting::FormerDomain;
 
 use append::Appends;
 use lane::Lane;
-use route::{Channel, Route};
+use route::{Channel, Link, Route};
 use settle::Settles;
 
 /// An append is given up after this long: a client of ours waits 10 min for our reply to its final dot (RFC 5321
@@ -139,6 +142,19 @@ struct Settings {
     endpoints: Vec<String>,
     route: Route,
     name: String,
+    /// Queue nodes in this process, and this client's role.
+    local: Option<(LocalNodes, Role)>,
+}
+
+impl From<ClientConfig> for Settings {
+    fn from(config: ClientConfig) -> Settings {
+        Settings {
+            endpoints: config.endpoints,
+            route: Route::Direct(config.tls),
+            name: config.name,
+            local: None,
+        }
+    }
 }
 
 /// The connections: one HTTP/2 channel for each address, whatever is asked over it.
@@ -149,8 +165,7 @@ pub(crate) struct Nodes {
 
 /// One queue node as a client sees it.
 pub(crate) struct Node {
-    address: String,
-    channel: Channel,
+    link: Link,
     appends: OnceLock<Lane<Appends>>,
     settles: OnceLock<Lane<Settles>>,
 }
@@ -165,8 +180,11 @@ impl Nodes {
             return Ok(node.clone());
         }
         let node = Arc::new(Node {
-            address: address.to_owned(),
-            channel: self.config.route.channel(address)?,
+            link: Link {
+                address: address.to_owned(),
+                channel: self.config.route.channel(address)?,
+                local: self.config.local.clone(),
+            },
             appends: OnceLock::new(),
             settles: OnceLock::new(),
         });
@@ -194,14 +212,16 @@ impl QueueClient {
         QueueClient::giving_up_after(config, GIVE_UP)
     }
 
+    /// [`QueueClient::new`] in a process that runs queue nodes itself.
+    pub fn beside(config: ClientConfig, nodes: LocalNodes) -> QueueClient {
+        let local = Some((nodes, config.tls.identity().role));
+        let settings = Settings::from(config);
+        QueueClient::start(Settings { local, ..settings }, GIVE_UP)
+    }
+
     /// [`QueueClient::new`] with another [`GIVE_UP`], for tests.
     pub fn giving_up_after(config: ClientConfig, give_up: Duration) -> QueueClient {
-        let settings = Settings {
-            endpoints: config.endpoints,
-            route: Route::Direct(config.tls),
-            name: config.name,
-        };
-        QueueClient::start(settings, give_up)
+        QueueClient::start(config.into(), give_up)
     }
 
     /// A client that calls through the operator's gateway. It reports refusals as [`CallError::Declined`].
@@ -210,6 +230,7 @@ impl QueueClient {
             endpoints: vec![Gateway::ANY_NODE.to_owned()],
             route: Route::Gateway(gateway),
             name: "kubectl".into(),
+            local: None,
         };
         QueueClient::start(settings, GIVE_UP)
     }
@@ -318,7 +339,7 @@ impl QueueClient {
         F: Future<Output = Result<tonic::Response<R>, Status>>,
     {
         let node = self.inner.nodes.get(address).map_err(Asked::Again)?;
-        match tokio::time::timeout(CALL_TIMEOUT, call(node.channel.clone())).await {
+        match tokio::time::timeout(CALL_TIMEOUT, call(node.link.channel.clone())).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) if is_final(&status) => {
                 if matches!(self.inner.nodes.config.route, Route::Gateway(_)) {

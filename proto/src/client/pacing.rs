@@ -62,7 +62,7 @@ impl QueueClient {
         let (report, reports) = mpsc::channel(REPORTS_WAITING_MAX);
         // The first of REPORTS_WAITING_MAX places, and the receiver is in scope.
         let _ = report.try_send(first);
-        let mut stub = stub(node.channel.clone());
+        let mut stub = stub(node.link.channel.clone());
         let opened = tokio::time::timeout(OPEN_TIMEOUT, stub.share(ReceiverStream::new(reports)));
         let answers = opened.await.map_err(|_| {
             Status::unavailable(format!(

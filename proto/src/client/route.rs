@@ -8,10 +8,28 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 use tonic::{Request, Status};
 
+use super::{LocalNode, LocalNodes};
+use crate::Role;
 use crate::tls::{Connector, NodeTls, endpoint};
 
 /// A connection to one queue node, by either route.
 pub(crate) type Channel = InterceptedService<transport::Channel, Headers>;
+
+/// The ways to one queue node.
+#[derive(Clone)]
+pub(crate) struct Link {
+    pub(super) address: String,
+    pub(super) channel: Channel,
+    pub(super) local: Option<(LocalNodes, Role)>,
+}
+
+impl Link {
+    /// The node, if it is open in this process, and the role in which it is called.
+    pub(super) fn local(&self) -> Option<(Arc<dyn LocalNode>, Role)> {
+        let (nodes, role) = self.local.as_ref()?;
+        Some((nodes.get(&self.address)?, *role))
+    }
+}
 
 /// The metadata that is added to every call. Direct calls have none.
 #[derive(Clone, Default)]

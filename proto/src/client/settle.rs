@@ -1,10 +1,11 @@
 //! Settling: what a next hop said must reach the queue, however long that takes.
 
+use futures::StreamExt;
 use prost::Message;
-use tonic::{Status, Streaming};
 
+use super::Opened;
 use super::lane::{Frames, Kind, Lane};
-use super::route::Channel;
+use super::route::Link;
 use super::{Node, QueueClient, Reply, Tries};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::queue_client::QueueClient as Stub;
@@ -41,7 +42,7 @@ impl QueueClient {
 impl Node {
     fn settles(&self, client: &QueueClient) -> &Lane<Settles> {
         self.settles
-            .get_or_init(|| Lane::new(&self.address, self.channel.clone(), client.topology()))
+            .get_or_init(|| Lane::new(self.link.clone(), client.topology()))
     }
 }
 
@@ -75,12 +76,12 @@ impl Kind for Settles {
         SettleFrame { requests }
     }
 
-    async fn open(
-        channel: Channel,
-        frames: Frames<Settles>,
-    ) -> Result<Streaming<SettleAnswers>, Status> {
-        let mut stub = Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(stub.settle(frames).await?.into_inner())
+    async fn open(link: Link, frames: Frames<Settles>) -> Opened<SettleAnswers> {
+        if let Some((node, role)) = link.local() {
+            return node.settle(role, frames.map(Ok).boxed());
+        }
+        let mut stub = Stub::new(link.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        Ok(stub.settle(frames).await?.into_inner().boxed())
     }
 
     fn answers(answers: SettleAnswers) -> Vec<SettleAnswer> {

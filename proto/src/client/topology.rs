@@ -288,7 +288,7 @@ async fn follow_one(
         Ok(node) => node,
         Err(why) => return why,
     };
-    let mut stub = Stub::new(node.channel.clone());
+    let mut stub = Stub::new(node.link.channel.clone());
     let ask = stub.watch_topology(WatchTopologyRequest {
         name: nodes.config.name.clone(),
         state_machine: super::STATE_MACHINE,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use free_port::free_port;
-use proto::client::{AppendResult, ClientConfig, QueueClient};
+use proto::client::{AppendResult, ClientConfig, LocalNodes, QueueClient};
 use proto::v1::{self, append_request::What};
 use proto::{NodeTls, Role, Ulid, pki};
 use queue_node::identity::ClusterId;
@@ -75,6 +75,8 @@ pub struct Queue {
     peers: BTreeMap<u64, String>,
     clients: BTreeMap<u64, String>,
     running: BTreeMap<u64, Node>,
+    /// The running nodes, for clients that do without gRPC.
+    pub local: LocalNodes,
 }
 
 struct Node {
@@ -95,6 +97,7 @@ impl Queue {
             peers: BTreeMap::new(),
             clients: BTreeMap::new(),
             running: BTreeMap::new(),
+            local: LocalNodes::default(),
             options,
         };
         for node in 1..=queue.options.replicas {
@@ -175,6 +178,7 @@ impl Queue {
             listen_client: self.clients[&node].parse()?,
             advertise_peer: self.peers[&node].clone(),
             advertise_client: self.clients[&node].clone(),
+            local: self.local.clone(),
             initial_cluster: first,
             initial_state: match node <= self.options.replicas {
                 true => InitialState::New,
@@ -245,12 +249,23 @@ impl Queue {
 
     /// A client with the rights of `role` (`edge`, `delivery`, `admin`).
     pub fn client(&self, role: &str) -> Result<QueueClient> {
-        let tls = Arc::new(NodeTls::load(&self.dir.join(role))?);
-        Ok(QueueClient::new(ClientConfig {
+        Ok(QueueClient::new(self.client_config(role)?))
+    }
+
+    /// The same, with its streams to `nodes` within the process.
+    pub fn client_beside(&self, role: &str, nodes: &LocalNodes) -> Result<QueueClient> {
+        Ok(QueueClient::beside(
+            self.client_config(role)?,
+            nodes.clone(),
+        ))
+    }
+
+    fn client_config(&self, role: &str) -> Result<ClientConfig> {
+        Ok(ClientConfig {
             endpoints: self.endpoints(),
-            tls,
+            tls: Arc::new(NodeTls::load(&self.dir.join(role))?),
             name: role.to_owned(),
-        }))
+        })
     }
 }
 

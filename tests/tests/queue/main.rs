@@ -4,6 +4,7 @@ mod appends;
 mod declared;
 mod history;
 mod kubectl;
+mod local;
 mod machines;
 mod overdue;
 mod records;

@@ -105,6 +105,7 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
         listen_client: settings.listen,
         advertise_peer,
         advertise_client,
+        local: Default::default(),
         initial_cluster: initial,
         initial_state: match settings.initial_cluster_state {
             settings::InitialClusterState::New => queue_node::InitialState::New,

@@ -1,5 +1,6 @@
 //! The Queue and Admin services: rights first, then the streams and questions.
 
+use futures::StreamExt;
 use leader::UpgradeChoice;
 use proto::identity::tenant_scope;
 use proto::v1;
@@ -31,7 +32,9 @@ impl Queue for Services {
     ) -> Result<Response<AppendAnswers>, Status> {
         require(&request, Right::Append)?;
         self.check_running()?;
-        Ok(Response::new(self.append_stream(request.into_inner())))
+        Ok(Response::new(
+            self.append_stream(request.into_inner().boxed()),
+        ))
     }
 
     async fn lease(
@@ -40,7 +43,9 @@ impl Queue for Services {
     ) -> Result<Response<Self::LeaseStream>, Status> {
         require(&request, Right::Lease)?;
         self.check_running()?;
-        Ok(Response::new(self.lease_stream(request.into_inner())))
+        Ok(Response::new(
+            self.lease_stream(request.into_inner().boxed()),
+        ))
     }
 
     async fn settle(
@@ -49,7 +54,9 @@ impl Queue for Services {
     ) -> Result<Response<Self::SettleStream>, Status> {
         require(&request, Right::Settle)?;
         self.check_running()?;
-        Ok(Response::new(self.settle_stream(request.into_inner())))
+        Ok(Response::new(
+            self.settle_stream(request.into_inner().boxed()),
+        ))
     }
 
     async fn fetch(

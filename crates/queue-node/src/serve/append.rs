@@ -1,10 +1,12 @@
 //! The Append stream: frames in, answers by request id out, in any order.
 
+use futures::TryStreamExt;
 use leader::AppendKind;
+use proto::client::FrameStream;
 use proto::v1;
 use proto::v1::append_request::What;
 use tokio::sync::mpsc::{self, UnboundedSender};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{APPEND_BYTES_MAX, AppendAnswers, Gathered, Services};
 use crate::event::{AppendCall, AppendReply, StateEvent};
@@ -13,7 +15,7 @@ use crate::event::{AppendCall, AppendReply, StateEvent};
 const REQUEST_OVERHEAD: usize = 1024;
 
 impl Services {
-    pub(super) fn append_stream(&self, frames: Streaming<v1::AppendFrame>) -> AppendAnswers {
+    pub(super) fn append_stream(&self, frames: FrameStream<v1::AppendFrame>) -> AppendAnswers {
         let (to, answers) = mpsc::unbounded_channel();
         let services = self.clone();
         tokio::spawn(async move {
@@ -29,10 +31,10 @@ impl Services {
 
     async fn take_appends(
         self,
-        mut frames: Streaming<v1::AppendFrame>,
+        mut frames: FrameStream<v1::AppendFrame>,
         to: UnboundedSender<v1::AppendAnswer>,
     ) -> Result<(), Status> {
-        while let Some(frame) = frames.message().await? {
+        while let Some(frame) = frames.try_next().await? {
             let mut calls = Vec::with_capacity(frame.requests.len());
             for request in frame.requests {
                 let size = (REQUEST_OVERHEAD + size_of(&request)).min(APPEND_BYTES_MAX) as u32;

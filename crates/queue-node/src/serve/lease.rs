@@ -4,13 +4,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::TryStreamExt;
 use leader::{Outgoing, Piece, StreamId, Unreadable};
 use prost::Message as _;
+use proto::client::FrameStream;
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request;
 use tokio::sync::{Semaphore, mpsc};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{Answers, FRAMES_AHEAD, Services};
 use crate::event::{LeaseCall, StateEvent};
@@ -29,7 +31,7 @@ const EVENTS_PER_FRAME: usize = 128;
 impl Services {
     pub(super) fn lease_stream(
         &self,
-        frames: Streaming<v1::LeaseFrame>,
+        frames: FrameStream<v1::LeaseFrame>,
     ) -> Answers<v1::LeaseEvents> {
         let (events, answers) = mpsc::channel(FRAMES_AHEAD);
         tokio::spawn(self.clone().take_leases(frames, events));
@@ -38,10 +40,10 @@ impl Services {
 
     async fn take_leases(
         self,
-        mut frames: Streaming<v1::LeaseFrame>,
+        mut frames: FrameStream<v1::LeaseFrame>,
         events: mpsc::Sender<Result<v1::LeaseEvents, Status>>,
     ) {
-        let Ok(Some(first)) = frames.message().await else {
+        let Ok(Some(first)) = frames.try_next().await else {
             return;
         };
         let mut requests = first.requests.into_iter();
@@ -63,7 +65,7 @@ impl Services {
         tokio::spawn(self.clone().send_events(outgoing, events));
         let waiting = Arc::new(Semaphore::new(LEASE_REQUESTS_MAX));
         self.take_requests(stream, requests, &waiting).await;
-        while let Ok(Some(frame)) = frames.message().await {
+        while let Ok(Some(frame)) = frames.try_next().await {
             self.take_requests(stream, frame.requests, &waiting).await;
         }
         self.tell(stream, LeaseCall::Disconnected);

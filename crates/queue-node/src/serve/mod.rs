@@ -8,12 +8,15 @@ mod admin;
 mod append;
 mod config;
 mod lease;
+mod local;
 mod pacing;
 mod peer;
 mod record_watch;
 mod records;
 mod reserve;
 mod settle;
+
+pub use local::LocalServices;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -63,6 +66,9 @@ pub struct Services {
 
 impl Services {
     /// For a node whose threads run.
+    ///
+    /// # Errors
+    /// The allocator's thread cannot be started.
     pub fn new(
         mail: Mailboxes,
         directory: Directory,
@@ -71,10 +77,10 @@ impl Services {
         health: Health,
         config_broadcaster: ConfigBroadcaster,
         shards: u32,
-    ) -> Services {
-        Services {
+    ) -> std::io::Result<Services> {
+        Ok(Services {
             node: directory.own(),
-            allocation: crate::allocation::spawn(directory.clone(), config_broadcaster.clone()),
+            allocation: crate::allocation::spawn(directory.clone(), config_broadcaster.clone())?,
             mail,
             directory,
             bodies,
@@ -86,7 +92,7 @@ impl Services {
             settles: Arc::new(Semaphore::new(SETTLES_MAX)),
             reserving: Arc::default(),
             next_stream: Arc::new(AtomicU64::new(1)),
-        }
+        })
     }
 
     fn check_running(&self) -> Result<(), tonic::Status> {

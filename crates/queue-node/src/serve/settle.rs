@@ -1,16 +1,18 @@
 //! The Settle stream.
 
+use futures::TryStreamExt;
+use proto::client::FrameStream;
 use proto::v1;
 use queue::{LeaseSessionId, SettleItem, Token};
 use replica::wire::log::{WireError, item_ref, result_from_wire};
 use tokio::sync::mpsc::{self, UnboundedSender};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{Gathered, Services, SettleAnswers};
 use crate::event::{SettleCall, SettleReply, StateEvent};
 
 impl Services {
-    pub(super) fn settle_stream(&self, frames: Streaming<v1::SettleFrame>) -> SettleAnswers {
+    pub(super) fn settle_stream(&self, frames: FrameStream<v1::SettleFrame>) -> SettleAnswers {
         let (to, answers) = mpsc::unbounded_channel();
         let services = self.clone();
         tokio::spawn(async move {
@@ -26,10 +28,10 @@ impl Services {
 
     async fn take_settles(
         self,
-        mut frames: Streaming<v1::SettleFrame>,
+        mut frames: FrameStream<v1::SettleFrame>,
         to: UnboundedSender<v1::SettleAnswer>,
     ) -> Result<(), Status> {
-        while let Some(frame) = frames.message().await? {
+        while let Some(frame) = frames.try_next().await? {
             let mut calls = Vec::with_capacity(frame.requests.len());
             for request in frame.requests {
                 let permit = self.settles.clone().acquire_owned().await;

@@ -179,7 +179,7 @@ impl ConfigStream {
             name: self.client.inner.nodes.config.name.clone(),
             from: self.revision,
         };
-        let channel = node.channel.clone();
+        let channel = node.link.channel.clone();
         let mut stub = stub(channel.clone());
         let opened = tokio::time::timeout(CALL_TIMEOUT, stub.watch_config(ask));
         let frames = match opened.await {

@@ -46,7 +46,8 @@ impl HistoryClient {
             Ok(node) => node,
             Err(why) => return Err(Failure::Unavailable(address, why)),
         };
-        let stub = Stub::new(node.channel.clone()).max_decoding_message_size(ANSWER_OCTETS_MAX);
+        let stub =
+            Stub::new(node.link.channel.clone()).max_decoding_message_size(ANSWER_OCTETS_MAX);
         let status = match tokio::time::timeout(timeout, call(stub)).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => status,

@@ -53,6 +53,7 @@ fn config(dir: &Path, tls: &Arc<NodeTls>) -> Config {
         retry: tokio::sync::watch::channel(queue::retry::Policy::default()).1,
         history: Default::default(),
         report_settings: tokio::sync::watch::channel(Some(Arc::default())).1,
+        local: Default::default(),
         zone: String::new(),
         machine: String::new(),
         state_machine: replica::wire::log::STATE_MACHINE_VERSION,

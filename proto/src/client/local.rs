@@ -1,0 +1,64 @@
+//! Queue nodes in the client's own process. Append, Lease and Settle streams reach them without encoding, TLS or sockets;
+//! all other calls, and these while the node is closed, go over gRPC.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures::stream::BoxStream;
+use tonic::Status;
+
+use crate::Role;
+use crate::v1::{AppendAnswers, AppendFrame, LeaseEvents, LeaseFrame, SettleAnswers, SettleFrame};
+
+/// One direction of a stream, over gRPC or within the process.
+pub type FrameStream<T> = BoxStream<'static, Result<T, Status>>;
+
+/// The answers of a stream, or why it was not opened.
+pub type Opened<T> = Result<FrameStream<T>, Status>;
+
+/// The streams of the service Queue that carry mail. Each checks the role of its caller, as over gRPC.
+pub trait LocalNode: Send + Sync {
+    /// Opens an Append stream.
+    fn append(&self, caller: Role, frames: FrameStream<AppendFrame>) -> Opened<AppendAnswers>;
+    /// Opens a Lease stream.
+    fn lease(&self, caller: Role, frames: FrameStream<LeaseFrame>) -> Opened<LeaseEvents>;
+    /// Opens a Settle stream.
+    fn settle(&self, caller: Role, frames: FrameStream<SettleFrame>) -> Opened<SettleAnswers>;
+}
+
+/// The open queue nodes of a process, by client address. Clones share them.
+#[derive(Clone, Default)]
+pub struct LocalNodes(Arc<Mutex<HashMap<String, Arc<dyn LocalNode>>>>);
+
+/// Keeps a node among the [`LocalNodes`].
+#[must_use = "the node is removed when this is dropped"]
+pub struct Registration {
+    nodes: LocalNodes,
+    address: String,
+}
+
+impl LocalNodes {
+    /// Adds the node that clients know by `address`.
+    pub fn register(&self, address: &str, node: Arc<dyn LocalNode>) -> Registration {
+        self.lock().insert(address.to_owned(), node);
+        Registration {
+            nodes: self.clone(),
+            address: address.to_owned(),
+        }
+    }
+
+    /// The node at `address`, while it is open.
+    pub fn get(&self, address: &str) -> Option<Arc<dyn LocalNode>> {
+        self.lock().get(address).cloned()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<dyn LocalNode>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.nodes.lock().remove(&self.address);
+    }
+}

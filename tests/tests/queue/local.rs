@@ -1,0 +1,100 @@
+//! Clients in the process of their queue node, as in `postroad up`.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use harness::deliver::deliver_all;
+use harness::queue::{Options, Queue, append};
+use proto::client::{AppendResult, FrameStream, LocalNode, LocalNodes, Opened, QueueClient};
+use proto::{Role, v1};
+use tokio::time::timeout;
+
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Passes streams on to the node, and notes which were opened.
+struct Watched {
+    node: Arc<dyn LocalNode>,
+    opened: Mutex<Vec<&'static str>>,
+}
+
+impl LocalNode for Watched {
+    fn append(&self, role: Role, to: FrameStream<v1::AppendFrame>) -> Opened<v1::AppendAnswers> {
+        self.opened.lock().unwrap().push("append");
+        self.node.append(role, to)
+    }
+
+    fn lease(&self, role: Role, to: FrameStream<v1::LeaseFrame>) -> Opened<v1::LeaseEvents> {
+        self.opened.lock().unwrap().push("lease");
+        self.node.lease(role, to)
+    }
+
+    fn settle(&self, role: Role, to: FrameStream<v1::SettleFrame>) -> Opened<v1::SettleAnswers> {
+        self.opened.lock().unwrap().push("settle");
+        self.node.settle(role, to)
+    }
+}
+
+async fn send(edge: &QueueClient) {
+    edge.ready(PATIENCE).await.unwrap();
+    let body = Bytes::from_static(b"Subject: local\r\n\r\ntext\r\n");
+    let (_, result) = append(edge, "someone@example.test", &body).await;
+    assert_eq!(result, AppendResult::Created);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mail_takes_the_streams_within_the_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let queue = Queue::start(dir.path(), Options::default()).await.unwrap();
+    let address = &queue.endpoints()[0];
+    let watched = Arc::new(Watched {
+        node: queue.local.get(address).unwrap(),
+        opened: Mutex::default(),
+    });
+    let nodes = LocalNodes::default();
+    let _registered = nodes.register(address, watched.clone());
+    send(&queue.client_beside("edge", &nodes).unwrap()).await;
+    let delivery = queue.client_beside("delivery", &nodes).unwrap();
+    deliver_all(&delivery, 4, 1).await.unwrap();
+    let mut opened = watched.opened.lock().unwrap().clone();
+    opened.dedup();
+    assert_eq!(opened[..3], ["append", "lease", "settle"]);
+    let summary = queue.client("admin").unwrap().admin().summary(1).await;
+    assert_eq!(summary.unwrap().messages, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_has_no_more_rights_than_over_grpc() {
+    let dir = tempfile::tempdir().unwrap();
+    let queue = Queue::start(dir.path(), Options::default()).await.unwrap();
+    let node = queue.local.get(&queue.endpoints()[0]).unwrap();
+    let refusals = [
+        node.append(Role::Delivery, stream::empty().boxed()).err(),
+        node.lease(Role::Edge, stream::empty().boxed()).err(),
+        node.settle(Role::Edge, stream::empty().boxed()).err(),
+    ];
+    let codes = refusals.map(|refusal| refusal.map(|status| status.code()));
+    assert_eq!(codes, [Some(tonic::Code::PermissionDenied); 3]);
+}
+
+/// An open stream would keep the store in use, and its client would wait at a node that is gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_end_with_their_node_and_clients_find_it_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut queue = Queue::start(dir.path(), Options::default()).await.unwrap();
+    let address = queue.endpoints().remove(0);
+    let edge = queue.client_beside("edge", &queue.local).unwrap();
+    send(&edge).await;
+    let node = queue.local.get(&address).unwrap();
+    let silent = stream::pending().boxed();
+    let mut answers = node.settle(Role::Delivery, silent).unwrap();
+    drop(node);
+
+    queue.stop_node(1).await.unwrap().unwrap();
+    assert!(queue.local.get(&address).is_none());
+    assert!(timeout(PATIENCE, answers.next()).await.unwrap().is_none());
+    queue.start_node(1).unwrap();
+    queue.ready(1).await.unwrap();
+    send(&edge).await;
+}
