@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::failure::Failure;
 use crate::resource_dir::Followed as Files;
 use crate::secret_files::SECRETS;
+use crate::threads;
 use credentials::SealedCredentials;
 use keys::Keys;
 use sinks::SealedSinks;
@@ -174,8 +175,10 @@ impl Follower {
             tokio::select! {
                 news = self.stream.next() => {
                     let is_news = says_something(&news);
-                    self.taken.take(news);
-                    if !is_news {
+                    if is_news {
+                        threads::long(|| self.taken.take(news));
+                    } else {
+                        self.taken.take(news);
                         let said = self.taken.said.clone();
                         self.acknowledge(said).await;
                         continue;
@@ -184,43 +187,48 @@ impl Follower {
                 () = changed(&mut self.pool), if self.taken.whole => {}
                 () = tokio::time::sleep(LOOK_AGAIN), if again => {}
             }
-            let base = self
-                .pool
-                .as_mut()
-                .and_then(|pool| pool.declared.borrow_and_update().clone());
-            let mut catalog = self.taken.documents.catalog(&base.unwrap_or_default());
-            let mut rejected = self.taken.rejected();
-            if let Some(sinks) = &mut self.sinks {
-                let view = self.queue.view();
-                rejected.extend(sinks.open(&self.taken.documents, view.cluster_id(), &mut catalog));
-            }
-            let catalog = Arc::new(catalog);
-            if let Some(keys) = &mut self.keys {
-                let view = self.queue.view();
-                let (signing, faults) =
-                    keys.open(&self.taken.documents, &catalog, view.cluster_id());
-                rejected.extend(faults);
-                // Keys first: mail of a new domain must not go unsigned for want of a moment.
-                self.tell_keys.send_replace(Arc::new(signing));
-            }
-            if let Some(sealed) = &mut self.credentials {
-                let view = self.queue.view();
-                // Passwords may lie beside the pool that names them.
-                let own = self
-                    .pool
-                    .as_ref()
-                    .map(|pool| pool.credentials.borrow().clone());
-                let own = own.as_deref().cloned().unwrap_or_default();
-                let documents = &self.taken.documents;
-                let (credentials, faults) = sealed.open(documents, view.cluster_id(), own);
-                rejected.extend(faults);
-                // The same: a smart host would refuse who does not log in.
-                self.tell_credentials.send_replace(Arc::new(credentials));
-            }
-            self.tell.send_replace(Some(catalog));
+            let rejected = threads::long(|| self.publish());
             self.say(&rejected);
             self.acknowledge(rejected).await;
         }
+    }
+
+    /// Builds the catalog and opens what is sealed; returns the documents that cannot be used, with the reasons.
+    fn publish(&mut self) -> BTreeMap<String, String> {
+        let base = self
+            .pool
+            .as_mut()
+            .and_then(|pool| pool.declared.borrow_and_update().clone());
+        let mut catalog = self.taken.documents.catalog(&base.unwrap_or_default());
+        let mut rejected = self.taken.rejected();
+        if let Some(sinks) = &mut self.sinks {
+            let view = self.queue.view();
+            rejected.extend(sinks.open(&self.taken.documents, view.cluster_id(), &mut catalog));
+        }
+        let catalog = Arc::new(catalog);
+        if let Some(keys) = &mut self.keys {
+            let view = self.queue.view();
+            let (signing, faults) = keys.open(&self.taken.documents, &catalog, view.cluster_id());
+            rejected.extend(faults);
+            // Keys first: mail of a new domain must not go unsigned for want of a moment.
+            self.tell_keys.send_replace(Arc::new(signing));
+        }
+        if let Some(sealed) = &mut self.credentials {
+            let view = self.queue.view();
+            // Passwords may lie beside the pool that names them.
+            let own = self
+                .pool
+                .as_ref()
+                .map(|pool| pool.credentials.borrow().clone());
+            let own = own.as_deref().cloned().unwrap_or_default();
+            let documents = &self.taken.documents;
+            let (credentials, faults) = sealed.open(documents, view.cluster_id(), own);
+            rejected.extend(faults);
+            // The same: a smart host would refuse who does not log in.
+            self.tell_credentials.send_replace(Arc::new(credentials));
+        }
+        self.tell.send_replace(Some(catalog));
+        rejected
     }
 
     async fn acknowledge(&mut self, rejected: BTreeMap<String, String>) {

@@ -9,6 +9,7 @@
 //! role.rs        edge, queue, delivery: each a task that can be asked whether it is ready, and told to leave
 //! shutdown.rs    waits, and leaves in order
 //! telemetry.rs   logs, metrics, panics; health.rs serves them over HTTP
+//! threads.rs     how many threads run tasks
 //! exit_code.rs   what the program ends with; failure.rs when it does not end well
 //! out.rs         standard output, also where nobody reads it any more
 //! doctor.rs      checks what the DNS says of a domain and of the relay
@@ -40,6 +41,7 @@ mod secret_files;
 mod settings;
 mod shutdown;
 mod telemetry;
+mod threads;
 mod up;
 
 use admin::kubectl::{self, Plugin};
@@ -59,11 +61,8 @@ fn main() -> ExitCode {
         // less CPU a message and 70 MiB less memory without them. A kernel that cannot is no worse off than before.
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("postroad")
-        .build();
-    let outcome = match runtime {
+    let is_queue_node = matches!(&cli.command, Command::Queue(queue) if queue.command.is_none());
+    let outcome = match threads::runtime(is_queue_node) {
         Ok(runtime) => {
             let is_node = cli.command.is_node();
             let command = Box::pin(run(cli.command));

@@ -239,7 +239,7 @@ impl Watcher {
                 Ok(found) if after.as_ref() != Some(&found.seen) => {}
                 // What could not be read is still so.
                 Ok(found) if again && found.secrets.look_again => {}
-                Ok(found) => self.take(found),
+                Ok(found) => crate::threads::long(|| self.take(found)),
                 Err(error) => {
                     // What could not be read is read again, and not only when it changes: the system may have been short of something.
                     self.refused = match error {

@@ -1,0 +1,44 @@
+//! The threads that run asynchronous tasks.
+
+use std::num::NonZeroUsize;
+
+use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
+
+/// A queue node has one such thread for every so many cores. Its tasks only carry frames, while its log and its rows have threads of their
+/// own; a second thread is woken for each burst of frames, and seldom finds work.
+const QUEUE_CORES_PER_THREAD: usize = 4;
+
+/// The runtime of this process: one thread for each core, and fewer for a queue node. `TOKIO_WORKER_THREADS` overrides both.
+pub fn runtime(is_queue_node: bool) -> std::io::Result<Runtime> {
+    let mut builder = Builder::new_multi_thread();
+    if is_queue_node && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        builder.worker_threads(cores.div_ceil(QUEUE_CORES_PER_THREAD));
+    }
+    builder.enable_all().thread_name("postroad").build()
+}
+
+/// Does work that may take seconds while another thread runs the other tasks, among which may be Raft's heartbeats.
+pub fn long<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn long_work_on_the_only_thread_holds_up_no_other_task() {
+        let task = tokio::spawn(async {
+            let (to, heard) = std::sync::mpsc::channel();
+            tokio::spawn(async move { to.send(()) });
+            long(|| heard.recv_timeout(Duration::from_secs(10)))
+        });
+        assert_eq!(task.await.unwrap(), Ok(()));
+    }
+}
