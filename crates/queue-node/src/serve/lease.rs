@@ -1,11 +1,12 @@
 //! The Lease stream: requests to the state thread, events back; bodies that are no longer in RAM are read here, so
 //! that neither the state thread nor another node's stream waits for the disk.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::TryStreamExt;
-use leader::{Outgoing, Piece, StreamId, Unreadable};
+use leader::{Outgoing, StreamId, Unreadable};
 use prost::Message as _;
 use proto::client::FrameStream;
 use proto::v1;
@@ -14,6 +15,7 @@ use proto::v1::lease_request;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
+use super::bodies::{ReadPieces, next_reads};
 use super::{Answers, FRAMES_AHEAD, Services};
 use crate::event::{LeaseCall, StateEvent};
 
@@ -103,8 +105,19 @@ impl Services {
         let mut batch = Vec::new();
         while events.recv_many(&mut batch, EVENTS_PER_FRAME).await > 0 {
             let mut frame = Frame::default();
-            for outgoing in batch.drain(..) {
-                let Some(event) = self.with_body(outgoing).await else {
+            let (mut waiting, mut read) = (std::mem::take(&mut batch).into_iter(), VecDeque::new());
+            while let Some(next) = waiting.as_slice().first() {
+                if matches!(next, Outgoing::Read { .. }) && read.is_empty() {
+                    let bodies = self.read_pieces(next_reads(waiting.as_slice())).await;
+                    read = match bodies {
+                        Ok(bodies) => bodies.into_iter().map(Ok).collect(),
+                        Err(reason) => VecDeque::from([Err(reason)]),
+                    };
+                }
+                let Some(outgoing) = waiting.next() else {
+                    break;
+                };
+                let Some(event) = self.with_body(outgoing, &mut read).await else {
                     continue;
                 };
                 let full = frame.push(event);
@@ -122,16 +135,24 @@ impl Services {
     }
 
     /// The event with its body. A handout whose body cannot be read, or is not what the edge sent, does not go out: the
-    /// leader hears of it, and looks again or takes the item back.
-    async fn with_body(&self, outgoing: Outgoing) -> Option<v1::LeaseEvent> {
+    /// leader hears of it, and looks again or takes the item back. `read`: the bodies of this event and the next ones.
+    async fn with_body(
+        &self,
+        outgoing: Outgoing,
+        read: &mut VecDeque<Result<ReadPieces, String>>,
+    ) -> Option<v1::LeaseEvent> {
         let (mut event, pieces, id) = match outgoing {
             Outgoing::Event(event) => return Some(*event),
             Outgoing::Read { event, pieces, id } => (event, pieces, id),
         };
+        let read = read.pop_front();
         let Some(What::Handout(handout)) = &mut event.what else {
             return Some(*event);
         };
-        let read = self.read(event.shard + 1, pieces).await;
+        let read = match read.unwrap_or_else(|| Err("it was not read".to_owned())) {
+            Ok(read) => self.join(event.shard + 1, &pieces, read).await,
+            Err(reason) => Err(reason),
+        };
         match read.and_then(|body| checked(handout, body)) {
             Ok(body) => {
                 handout.body = body;
@@ -153,31 +174,6 @@ impl Services {
                 None
             }
         }
-    }
-
-    pub(super) async fn read(
-        &self,
-        group: u32,
-        pieces: Vec<Piece>,
-    ) -> Result<bytes::Bytes, String> {
-        let (reader, asked) = (self.bodies.clone(), pieces.clone());
-        let read = tokio::task::spawn_blocking(move || {
-            let read = |piece| crate::runtime::read_piece(&reader, group, piece);
-            asked.iter().map(read).collect::<Vec<_>>()
-        });
-        let read = read.await.map_err(|e| e.to_string())?;
-        let mut whole = Vec::with_capacity(read.len());
-        for (piece, read) in pieces.iter().zip(read) {
-            whole.push(match read {
-                Ok(octets) => octets,
-                // Another replica has it.
-                Err(unread) => self.mender.piece_instead(group, piece, &unread).await?,
-            });
-        }
-        Ok(match &whole[..] {
-            [one] => one.clone(),
-            many => many.concat().into(),
-        })
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod admin;
 mod append;
+mod bodies;
 mod config;
 mod lease;
 mod local;

@@ -1,0 +1,123 @@
+//! Reads bodies from the log for handouts and fetches.
+
+use bytes::Bytes;
+use leader::{Outgoing, Piece};
+use replica::collect::Unread;
+
+use super::Services;
+
+/// Octets of bodies that one visit to a blocking thread reads, but for a single body that has more. The visit costs more than a small
+/// body in the page cache does; the first body waits for the last.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+/// The pieces of one body, as this node's disk gave them.
+pub(super) type ReadPieces = Vec<Result<Bytes, Unread>>;
+
+/// The bodies that the first events need, with their groups.
+pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<Piece>)> {
+    let (mut reads, mut bytes) = (Vec::new(), 0);
+    for outgoing in events {
+        let Outgoing::Read { event, pieces, .. } = outgoing else {
+            continue;
+        };
+        bytes += pieces.iter().map(|piece| piece.length).sum::<u64>();
+        if bytes > READ_BYTES_MAX && !reads.is_empty() {
+            break;
+        }
+        reads.push((event.shard + 1, pieces.clone()));
+    }
+    reads
+}
+
+impl Services {
+    /// Reads one body.
+    pub(super) async fn read(&self, group: u32, pieces: Vec<Piece>) -> Result<Bytes, String> {
+        let mut read = self.read_pieces(vec![(group, pieces.clone())]).await?;
+        self.join(group, &pieces, read.remove(0)).await
+    }
+
+    /// Reads the pieces of several bodies, in their order.
+    pub(super) async fn read_pieces(
+        &self,
+        bodies: Vec<(u32, Vec<Piece>)>,
+    ) -> Result<Vec<ReadPieces>, String> {
+        let reader = self.bodies.clone();
+        let body = move |(group, pieces): (u32, Vec<Piece>)| -> ReadPieces {
+            let read = |piece| crate::runtime::read_piece(&reader, group, piece);
+            pieces.iter().map(read).collect()
+        };
+        let read = tokio::task::spawn_blocking(move || bodies.into_iter().map(body).collect());
+        read.await.map_err(|e| e.to_string())
+    }
+
+    /// Puts a body together. A piece that could not be read comes from another replica.
+    pub(super) async fn join(
+        &self,
+        group: u32,
+        pieces: &[Piece],
+        read: ReadPieces,
+    ) -> Result<Bytes, String> {
+        let mut whole = Vec::with_capacity(read.len());
+        for (piece, read) in pieces.iter().zip(read) {
+            whole.push(match read {
+                Ok(octets) => octets,
+                Err(unread) => self.mender.piece_instead(group, piece, &unread).await?,
+            });
+        }
+        Ok(match &whole[..] {
+            [one] => one.clone(),
+            many => many.concat().into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leader::{HandoutId, Occasion};
+    use proto::v1;
+
+    use super::*;
+
+    fn handout(shard: u32, length: u64) -> Outgoing {
+        let location = wal::Location {
+            segment: 1,
+            offset: 0,
+            context_len: 0,
+            data_len: length as u32,
+        };
+        Outgoing::Read {
+            event: Box::new(v1::LeaseEvent { shard, what: None }),
+            pieces: vec![Piece {
+                index: 1,
+                location,
+                offset: 0,
+                length,
+            }],
+            id: HandoutId {
+                stream: 1,
+                term: 1,
+                attachment: 0,
+                occasion: Occasion::Granted,
+                again: false,
+                bytes: length,
+            },
+        }
+    }
+
+    #[test]
+    fn bodies_are_read_together_in_order_up_to_the_limit_and_a_larger_one_alone() {
+        let half = READ_BYTES_MAX / 2;
+        let events = [
+            handout(0, half),
+            Outgoing::Event(Box::default()),
+            handout(1, half),
+            handout(2, READ_BYTES_MAX + 1),
+            handout(3, 1),
+        ];
+        let groups =
+            |events| -> Vec<u32> { next_reads(events).iter().map(|read| read.0).collect() };
+        assert_eq!(groups(&events), [1, 2]);
+        assert_eq!(groups(&events[3..]), [3]);
+        assert_eq!(groups(&events[4..]), [4]);
+    }
+}
