@@ -58,6 +58,8 @@ pub struct LogThread {
     pub patience: Duration,
     /// How fast it may write, if that is said.
     pub pace: Option<Pace>,
+    /// When entries or bodies were last written.
+    pub written_at: Instant,
     /// Octets of the disk that the metadata store uses.
     pub metadata_bytes: u64,
     /// Octets of the disk that the history uses.
@@ -101,14 +103,13 @@ impl LogThread {
         let mut waiting: VecDeque<WriteTask> = VecDeque::new();
         let mut blocked: Option<Blocked> = None;
         let mut next_scan = Instant::now();
-        let mut busy_at = Instant::now();
         loop {
             let now = Instant::now();
             let pause = match &blocked {
                 Some(blocked) => IDLE_MARK.min(blocked.again.saturating_duration_since(now)),
                 None if !waiting.is_empty() => Duration::ZERO,
                 // One wake-up marks the last batch; the next ones find nothing to do before the scan.
-                None if now < busy_at + 2 * IDLE_MARK => IDLE_MARK,
+                None if now < self.written_at + 2 * IDLE_MARK => IDLE_MARK,
                 None => next_scan.saturating_duration_since(now),
             };
             match self.mail.recv_timeout(pause) {
@@ -116,7 +117,6 @@ impl LogThread {
                     if !self.take(event, &mut waiting) {
                         return self.finish(waiting);
                     }
-                    busy_at = Instant::now();
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -125,7 +125,6 @@ impl LogThread {
                 if !self.take(event, &mut waiting) {
                     return self.finish(waiting);
                 }
-                busy_at = Instant::now();
             }
             if std::mem::take(&mut self.may_release) {
                 self.release();
@@ -140,7 +139,7 @@ impl LogThread {
                 self.mark()
             } else {
                 let written = self.write(&mut waiting);
-                busy_at = Instant::now();
+                self.written_at = Instant::now();
                 written
             };
             match written {
@@ -196,7 +195,7 @@ impl LogThread {
                 bodies,
                 reply,
             } => {
-                let written = self.writer.write_bodies(replica, &bodies);
+                let written = self.write_bodies(replica, &bodies);
                 match &written {
                     Ok(locations) => {
                         // Before anything is released: the metadata do not refer to them yet.
@@ -332,7 +331,7 @@ impl LogThread {
 
     /// Writes a body again that came from another replica. Its segment is pinned until the durable state refers to it.
     fn mend(&mut self, replica: u32, index: u64, from: Location, data: bytes::Bytes) {
-        match self.writer.write_bodies(replica, &[(index, data)]) {
+        match self.write_bodies(replica, &[(index, data)]) {
             Ok(written) => {
                 let Some(to) = written.first().copied() else {
                     return;
@@ -350,6 +349,16 @@ impl LogThread {
             // Without room it stays damaged, and is tried again.
             Err(error) => self.tell(&error),
         }
+    }
+
+    fn write_bodies(
+        &mut self,
+        replica: u32,
+        bodies: &[(u64, bytes::Bytes)],
+    ) -> Result<Vec<Location>, WriteError> {
+        let written = self.writer.write_bodies(replica, bodies);
+        self.written_at = Instant::now();
+        written
     }
 
     /// What failed for good ends the node, whoever asked for the write.

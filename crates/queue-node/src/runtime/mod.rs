@@ -207,6 +207,7 @@ impl Threads {
             budget: config.retention.log_bytes,
             pace: config.disk_bytes_per_second.map(log_thread::Pace::new),
             patience,
+            written_at: Instant::now(),
             metadata_bytes: 0,
             history_bytes: 0,
         };
