@@ -160,7 +160,7 @@ mod tests {
         assert!(done.load(Ordering::Relaxed));
     }
 
-    /// Every thread of a node is started here, so that none can panic unnoticed.
+    /// Every thread of `runtime` is started here, so that none can panic unnoticed.
     #[test]
     fn no_thread_of_the_runtime_is_started_elsewhere() {
         let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/runtime");
