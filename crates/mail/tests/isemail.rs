@@ -1,5 +1,5 @@
-//! Other people's address cases (isemail by Dominic Sayers, see `testdata/isemail.LICENSE`), taken as SMTP paths: what is
-//! an error there, or an address only in a header, is refused; what RFC 5321 allows is taken.
+//! Addresses as SMTP paths: what RFC 5321 allows is accepted, and what is valid only in a header is
+//! refused. The public cases are Dominic Sayers' isemail suite.
 
 use mail::Mailbox;
 
@@ -45,8 +45,33 @@ fn text(xml: &str) -> String {
 const IN_USE: [&str; 3] = [".test@iana.org", "test.@iana.org", "test@iana.org."];
 
 #[test]
+fn paths_follow_the_smtp_grammar() {
+    for (address, valid) in [
+        ("ann@shop.example", true),
+        ("ann+orders/2=x@mail.shop.example", true),
+        (r#""ann \"b\" lee"@shop.example"#, true),
+        ("ann@[192.0.2.25]", true),
+        ("ann@[IPv6:2001:db8::25]", true),
+        ("ann", false),
+        ("@shop.example", false),
+        ("ann lee@shop.example", false),
+        (r#""ann@shop.example"#, false),
+        ("ann@-shop.example", false),
+        ("ann@shop..example", false),
+        ("ann@[192.0.2.256]", false),
+        ("ann@[IPv6:2001::db8::25]", false),
+        ("ann\r\n@shop.example", false),
+    ] {
+        let parsed = Mailbox::parse(address, true);
+        assert_eq!(parsed.is_ok(), valid, "{address:?}: {parsed:?}");
+    }
+}
+
+#[test]
 fn cases_of_isemail() {
-    let suite = include_str!("../testdata/isemail-tests.xml");
+    let Some(suite) = public_suites::read("isemail-tests.xml") else {
+        return;
+    };
     let (mut taken, mut refused, mut wrong) = (0, 0, Vec::new());
     for case in suite.split("<test id=").skip(1) {
         let (category, diagnosis) = (element(case, "category"), element(case, "diagnosis"));

@@ -78,8 +78,21 @@ fn read_by_authres(fields: &[String]) -> Option<Vec<String>> {
 
 #[tokio::test]
 async fn every_case_that_smtp_can_say_has_its_result_in_our_field() {
+    if let Some(suite) = public_suites::read("rfc7208-tests.yml") {
+        check_suite(&suite, 199, 4).await;
+    }
+}
+
+#[tokio::test]
+async fn our_own_cases_have_their_results_in_our_field() {
+    let suite = include_str!("../../../verify/tests/suite/spf-cases.yaml");
+    check_suite(suite, 12, 0).await;
+}
+
+/// `invalid` cases have a sender or a greeting that SMTP does not allow.
+async fn check_suite(suite: &str, valid: usize, invalid: usize) {
     let (mut fields, mut results, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-    for scenario in scenarios() {
+    for scenario in scenarios(suite) {
         let adjust =
             |config: &mut edge::Config| config.resolver = Resolver::scripted(scenario.zone);
         let border = Border::with(VERSIONS[0], "", adjust).await;
@@ -98,7 +111,11 @@ async fn every_case_that_smtp_can_say_has_its_result_in_our_field() {
             results.push(result);
         }
     }
-    assert_eq!((results.len(), refused.len()), (199, 4), "{refused:?}");
+    assert_eq!(
+        (results.len(), refused.len()),
+        (valid, invalid),
+        "{refused:?}"
+    );
     match read_by_authres(&fields) {
         Some(read) => assert_eq!(read, results),
         // Not by `eprintln!`, which the test runner would hide.

@@ -32,16 +32,10 @@ async fn the_examples_of_the_standards_pass() {
         &[ED25519_OF_8463],
     );
     world.publish("test._domainkey.football.example.com", &[RSA_OF_8463]);
-    for (example, signatures) in [
-        (
-            include_str!("../../../../tests/data/rfc6376-example.eml"),
-            1,
-        ),
-        (
-            include_str!("../../../../tests/data/rfc8463-example.eml"),
-            2,
-        ),
-    ] {
+    for (name, signatures) in [("rfc6376-example.eml", 1), ("rfc8463-example.eml", 2)] {
+        let Some(example) = public_suites::read(name) else {
+            return;
+        };
         let message = example.replace('\n', "\r\n");
         assert_eq!(
             outcomes(&world.forwarded(&message).await),

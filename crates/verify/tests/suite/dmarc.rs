@@ -25,7 +25,10 @@ fn verdict(results: Results) -> (Outcome, Policy) {
 
 #[test]
 fn organizational_domains_are_those_of_the_public_cases() {
-    let cases = include_str!("../../../../tests/data/psl-tests.txt").lines();
+    let Some(suite) = public_suites::read("psl-tests.txt") else {
+        return;
+    };
+    let cases = suite.lines();
     let cases =
         cases.filter_map(|line| line.strip_prefix("checkPublicSuffix('")?.split_once("', "));
     // As domains come from mail: what is none has no organizational domain.
@@ -38,6 +41,22 @@ fn organizational_domains_are_those_of_the_public_cases() {
         count += 1;
     }
     assert_eq!(count, 77);
+}
+
+#[test]
+fn an_organizational_domain_is_one_label_below_a_public_suffix() {
+    for (name, expected) in [
+        ("org", None),
+        ("co.uk", None),
+        ("shop.org", Some("shop.org")),
+        ("news.eu.shop.org", Some("shop.org")),
+        ("news.shop.co.uk", Some("shop.co.uk")),
+        ("news.shop.example", Some("shop.example")),
+        // The list has a wildcard rule for this top-level domain.
+        ("news.shop.co.ck", Some("shop.co.ck")),
+    ] {
+        assert_eq!(organizational_domain(name), expected, "{name}");
+    }
     assert!(!Alignment::Relaxed.holds("co.uk", "org.uk"));
     assert!(!Alignment::Relaxed.holds("a.co.uk", "b.co.uk"));
 }

@@ -1,11 +1,9 @@
-//! The public test suite for SPF, as cases and scripted zones.
+//! Reads SPF cases in the format of the openspf test suite, with their zones.
 
 use std::net::IpAddr;
 
 use dns::{AddressAnswer, Answer, MxAnswer, MxHost, Scripted};
 use serde_json::Value;
-
-const SUITE: &str = include_str!("../../../../tests/data/rfc7208-tests.yml");
 
 /// Cases that share their zone.
 pub struct Scenario {
@@ -23,8 +21,8 @@ pub struct Case {
     pub results: Vec<String>,
 }
 
-pub fn scenarios() -> Vec<Scenario> {
-    let documents: Vec<Value> = serde_saphyr::from_multiple(SUITE).unwrap();
+pub fn scenarios(suite: &str) -> Vec<Scenario> {
+    let documents: Vec<Value> = serde_saphyr::from_multiple(suite).unwrap();
     let scenario = |document: &Value| {
         let zone = Scripted::new();
         for (name, records) in document["zonedata"].as_object().unwrap() {

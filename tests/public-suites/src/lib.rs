@@ -1,0 +1,23 @@
+//! Reads public test suites, which are not part of this repository. `tests/README.md` lists them.
+
+use std::path::Path;
+
+/// The variable that names the directory with the suites.
+const DIRECTORY: &str = "POSTROAD_TEST_SUITES";
+
+/// Returns the contents of a suite, or `None` if `POSTROAD_TEST_SUITES` is not set. The calling
+/// test then counts as skipped.
+///
+/// # Panics
+/// If the variable is set and the file cannot be read.
+pub fn read(name: &str) -> Option<String> {
+    let Some(directory) = std::env::var_os(DIRECTORY).filter(|value| !value.is_empty()) else {
+        eprintln!("skipped: needs a public test suite; set {DIRECTORY} (tests/README.md)");
+        return None;
+    };
+    let path = Path::new(&directory).join(name);
+    match std::fs::read_to_string(&path) {
+        Ok(text) => Some(text),
+        Err(error) => panic!("cannot read {}: {error}; check {DIRECTORY}", path.display()),
+    }
+}
