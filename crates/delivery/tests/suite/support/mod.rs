@@ -12,7 +12,6 @@ pub mod tokens;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use delivery::{Config, Credential, Credentials, SigningKeys};
@@ -50,11 +49,9 @@ pub struct World {
     hosts: u8,
 }
 
-/// A port that no other world of this process has, on any address of loopback, nor a connection that goes out.
+/// A port that is free on every loopback address.
 fn port() -> u16 {
-    static WORLDS: AtomicU16 = AtomicU16::new(0);
-    let process = (std::process::id() % 100) as u16;
-    20_000 + process * 100 + WORLDS.fetch_add(1, Ordering::Relaxed) % 100
+    free_port::free_port_on(&[std::net::Ipv4Addr::UNSPECIFIED.into()]).unwrap()
 }
 
 impl World {
