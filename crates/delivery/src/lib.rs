@@ -189,7 +189,12 @@ pub async fn run(
 /// New for each process, and greater than that of any earlier process under the same boot id: the uptime of the kernel,
 /// which no clock setting moves, then chance.
 fn incarnation() -> [u8; 16] {
-    let uptime = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    #[cfg(target_os = "linux")]
+    let clock = rustix::time::ClockId::Boottime;
+    // On macOS this clock also counts the time asleep.
+    #[cfg(not(target_os = "linux"))]
+    let clock = rustix::time::ClockId::Monotonic;
+    let uptime = rustix::time::clock_gettime(clock);
     let seconds = u64::try_from(uptime.tv_sec).unwrap_or_default();
     let nanoseconds = u64::try_from(uptime.tv_nsec).unwrap_or_default();
     let mut octets: [u8; 16] = rand::random();

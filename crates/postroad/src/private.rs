@@ -28,7 +28,7 @@ const SET_GROUP_ID: u32 = 0o2000;
 
 /// From now on every file that the process makes is for its owner alone. To be called before there are threads.
 pub fn begin() {
-    rustix::process::umask(Mode::from_raw_mode(NOT_THE_OWNER));
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// What a data directory holds, by which it is known, and which of its entries are Postroad's.
@@ -117,7 +117,7 @@ fn close(dir: &Path, kind: &Kind, own: u32) -> usize {
     let by_group = top.uid() != own && own != 0;
     let closed = if by_group { OTHERS } else { NOT_THE_OWNER };
     if by_group {
-        rustix::process::umask(Mode::from_raw_mode(OTHERS));
+        rustix::process::umask(Mode::RWXO);
     }
     let (ours, others): (Vec<PathBuf>, Vec<PathBuf>) = entries(dir).partition(|entry| {
         entry

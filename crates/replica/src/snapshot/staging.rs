@@ -130,6 +130,7 @@ impl Staged {
     /// The file system's.
     pub fn finish(self) -> io::Result<()> {
         self.file.sync_all()?;
+        #[cfg(target_os = "linux")]
         rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?;
         for dir in self.path.ancestors().skip(1).take(3) {
             File::open(dir)?.sync_all()?;

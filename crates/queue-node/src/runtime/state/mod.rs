@@ -392,6 +392,7 @@ fn check_version(group: u32, rows: &GroupState, known: u32) -> Result<(), Error>
 }
 
 /// How long this machine has slept since it was started, ms.
+#[cfg(target_os = "linux")]
 fn slept_ms() -> u64 {
     use rustix::time::{ClockId, clock_gettime};
     let ms = |clock| {
@@ -399,4 +400,10 @@ fn slept_ms() -> u64 {
         time.tv_sec * 1_000 + time.tv_nsec / 1_000_000
     };
     u64::try_from(ms(ClockId::Boottime) - ms(ClockId::Monotonic)).unwrap_or(0)
+}
+
+/// Only Linux reports the time spent suspended.
+#[cfg(not(target_os = "linux"))]
+fn slept_ms() -> u64 {
+    0
 }
