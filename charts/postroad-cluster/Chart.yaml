@@ -2,8 +2,8 @@ apiVersion: v2
 name: postroad-cluster
 description: One relay of Postroad, a distributed SMTP relay; its pools and domains
 type: application
-version: 0.1.0
-appVersion: 0.1.0
+version: 0.2.0
+appVersion: 0.2.0
 kubeVersion: ">=1.33.0-0"
 home: https://postroad.dev
 keywords: [smtp, mail, relay]

@@ -13,6 +13,7 @@
 //! exit_code.rs   what the program ends with; failure.rs when it does not end well
 //! out.rs         standard output, also where nobody reads it any more
 //! doctor.rs      checks what the DNS says of a domain and of the relay
+//! manuals.rs     shell completions and man pages
 //! admin/         status, queue, history, why, pause, members, apply, get, config, send, account, check, pki; kubectl/ is the plugin
 //! ```
 
@@ -33,6 +34,7 @@ mod exit_code;
 mod failure;
 mod first_start;
 mod health;
+mod manuals;
 mod private;
 mod resource_dir;
 mod retry;
@@ -48,6 +50,9 @@ use admin::kubectl::{self, Plugin};
 use failure::Failure;
 use settings::{Cli, Command, Queue};
 
+/// The version and the commit, set by `build.rs`.
+const VERSION: &str = env!("POSTROAD_VERSION");
+
 // Many short-lived buffers on many threads: the system's allocator is slower and keeps more.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -56,6 +61,7 @@ fn main() -> ExitCode {
     private::begin();
     let (cli, plugin) = cli().unwrap_or_else(|error| leave(&error));
     telemetry::start_logs(&cli.logs, cli.command.is_node());
+    #[cfg(target_os = "linux")]
     if cli.command.is_node() {
         // The allocator gives memory back and takes it again; with huge pages each taking clears 2 MiB. Measured: 4 %
         // less CPU a message and 70 MiB less memory without them. A kernel that cannot is no worse off than before.
@@ -104,7 +110,7 @@ fn cli() -> Result<(Cli, Option<Plugin>), clap::Error> {
         true => Plugin::command(),
         false => Cli::command(),
     };
-    let matches = command.try_get_matches()?;
+    let matches = command.version(VERSION).try_get_matches()?;
     let plugin = is_plugin.then(|| Plugin::new(&matches)).transpose()?;
     Ok((Cli::from_arg_matches(&matches)?, plugin))
 }
@@ -153,5 +159,10 @@ async fn run(command: Command) -> Result<(), Failure> {
         Command::Bundle(settings) => kubectl::bundle::run(settings).await,
         Command::Check(settings) => admin::check::run(settings),
         Command::Pki(command) => admin::pki::run(command),
+        Command::Completions { shell } => {
+            manuals::print_completions(shell);
+            Ok(())
+        }
+        Command::ManPages { directory } => manuals::write_man_pages(&directory),
     }
 }

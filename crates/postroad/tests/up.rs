@@ -7,9 +7,10 @@ mod accounts;
 mod commands;
 mod configuration;
 mod history;
+mod manuals;
 #[path = "up/proxied.rs"]
 mod proxied;
-mod release_1;
+mod releases;
 mod reports;
 mod secrets;
 mod suppress;

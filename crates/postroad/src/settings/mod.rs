@@ -3,6 +3,7 @@
 //!
 //! No driver is used here: the program `gen` prints these commands and flags to `docs/reference/commands.md`.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -142,6 +143,17 @@ pub enum Command {
     /// Make certificates for the nodes of a cluster
     #[command(subcommand)]
     Pki(PkiCommand),
+    /// Print the completion script for a shell
+    Completions {
+        /// The shell that will load the script
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command
+    ManPages {
+        /// Directory for the pages; created if missing
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
 }
 
 impl Command {

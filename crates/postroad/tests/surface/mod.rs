@@ -1,5 +1,5 @@
-//! What the first release offered to programs and people is still there: commands, flags, variables, resource fields, chart values,
-//! the wire between nodes, metrics. `release-1.json` lists it; another release gets a list of its own.
+//! What earlier releases offered is still there: commands, flags, variables, resource fields, chart
+//! values, gRPC and metrics. `release-N.json` lists it for each release.
 
 mod wire;
 
@@ -21,8 +21,15 @@ struct Surface {
     metrics: Vec<String>,
 }
 
-fn release_1() -> Surface {
-    serde_json::from_str(include_str!("release-1.json")).unwrap()
+/// One part of the lists of all releases.
+fn offered<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
+    [
+        include_str!("release-1.json"),
+        include_str!("release-2.json"),
+    ]
+    .into_iter()
+    .flat_map(|list| part(serde_json::from_str(list).unwrap()))
+    .collect()
 }
 
 fn checkout() -> PathBuf {
@@ -37,8 +44,8 @@ fn missing(wanted: &[String], there: &BTreeSet<String>) -> Vec<String> {
 }
 
 #[test]
-fn every_command_flag_variable_and_word_of_the_first_release_is_known() {
-    for (name, wanted) in release_1().commands {
+fn every_command_flag_variable_and_word_of_each_release_is_known() {
+    for (name, wanted) in offered(|release| release.commands) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
         let output = command.args(name.split_whitespace()).arg("--help").output();
         let help = String::from_utf8(output.unwrap().stdout).unwrap();
@@ -51,7 +58,7 @@ fn every_command_flag_variable_and_word_of_the_first_release_is_known() {
 }
 
 #[test]
-fn every_field_and_word_of_resources_of_the_first_release_is_known() {
+fn every_field_and_word_of_resources_of_each_release_is_known() {
     let mut there = BTreeSet::new();
     for file in fs::read_dir(checkout().join("charts/postroad/definitions")).unwrap() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
@@ -62,7 +69,7 @@ fn every_field_and_word_of_resources_of_the_first_release_is_known() {
             fields(&version["schema"]["openAPIV3Schema"], &base, &mut there);
         }
     }
-    let missing = missing(&release_1().resources, &there);
+    let missing = missing(&offered(|release| release.resources), &there);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -81,14 +88,14 @@ fn fields(schema: &Value, path: &str, into: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn every_chart_value_of_the_first_release_is_known() {
+fn every_chart_value_of_each_release_is_known() {
     let mut there = BTreeSet::new();
     for chart in ["postroad", "postroad-cluster"] {
         let file = checkout().join(format!("charts/{chart}/values.yaml"));
         let values: Value = serde_saphyr::from_str(&fs::read_to_string(file).unwrap()).unwrap();
         keys(&values, chart, &mut there);
     }
-    let missing = missing(&release_1().values, &there);
+    let missing = missing(&offered(|release| release.values), &there);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -100,24 +107,24 @@ fn keys(value: &Value, path: &str, into: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn the_wire_of_the_first_release_is_understood() {
+fn the_wire_of_each_release_is_understood() {
     let mut there = BTreeSet::new();
     for file in fs::read_dir(checkout().join("proto/postroad/v1")).unwrap() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
         wire::read(&text, &mut there);
     }
-    let missing = missing(&release_1().wire, &there);
+    let missing = missing(&offered(|release| release.wire), &there);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
 #[test]
-fn every_metric_of_the_first_release_is_written() {
+fn every_metric_of_each_release_is_written() {
     let mut sources = String::new();
     for directory in ["crates", "proto/src", "operator/src"] {
         read_all(&checkout().join(directory), &mut sources);
     }
     let written = |name: &&String| !sources.contains(&format!("\"{name}\""));
-    let metrics = release_1().metrics;
+    let metrics = offered(|release| release.metrics);
     let missing: Vec<_> = metrics.iter().filter(written).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

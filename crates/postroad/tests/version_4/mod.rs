@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::release_1::id_of_whole;
+use crate::releases::id_of_whole;
 use crate::world::{Place, Sink};
 
 const ARCHIVE: &str = concat!(

@@ -87,7 +87,7 @@ impl Collector<'_> {
     async fn collect(mut self, relay: &str) -> io::Result<Vec<String>> {
         let cluster = self.cluster;
         let namespace = cluster.namespace.as_str();
-        self.add("plugin-version.txt", Ok(env!("CARGO_PKG_VERSION").into()))?;
+        self.add("plugin-version.txt", Ok(crate::VERSION.into()))?;
         self.add(
             "kubernetes-version.txt",
             cluster.run(namespace, &["version"]).await,

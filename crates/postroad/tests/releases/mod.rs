@@ -1,9 +1,10 @@
-//! Data directories of the first release, opened by this program: every message that was acknowledged arrives once and whole.
+//! Data directories of earlier releases open whole: every acknowledged message arrives exactly once.
 
 use std::collections::{HashMap, HashSet};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
@@ -12,20 +13,20 @@ use crate::world::{Place, Sink};
 /// Where the stored configuration sends the mail.
 const TARGET: &str = "127.0.0.1:24002";
 
-fn stored(name: &str) -> std::path::PathBuf {
+fn stored(release: u32, name: &str) -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/data/release-1")
+        .join(format!("tests/data/release-{release}"))
         .join(name)
 }
 
 /// Each message's id with what its sender was told; what had arrived already is left out.
-fn sent(name: &str) -> HashMap<String, String> {
-    let got = std::fs::read_to_string(stored("up-stopped.got.txt")).unwrap();
+fn sent(release: u32, name: &str) -> HashMap<String, String> {
+    let got = std::fs::read_to_string(stored(release, "up-stopped.got.txt")).unwrap();
     let got: HashSet<&str> = got
         .lines()
         .filter_map(|line| line.split(' ').next())
         .collect();
-    let sent = std::fs::read_to_string(stored(name)).unwrap();
+    let sent = std::fs::read_to_string(stored(release, name)).unwrap();
     let each = sent.lines().filter_map(|line| line.split_once(' '));
     each.filter(|(id, _)| !got.contains(id))
         .map(|(id, reply)| (id.to_owned(), reply.to_owned()))
@@ -50,11 +51,11 @@ pub fn id_of_whole(message: &[u8]) -> String {
     field("X-Id:")
 }
 
-fn opens_whole(archive: &str, dir: &str, sent_as: &str, sink: &Sink) {
+fn opens_whole(release: u32, name: &str, dir: &str, sink: &Sink) {
     let place = Place::new(0);
     let unpacked = Command::new("tar")
         .arg("-xzf")
-        .arg(stored(archive))
+        .arg(stored(release, &format!("{name}.tar.gz")))
         .arg("-C")
         .arg(place.data().parent().unwrap())
         .stderr(Stdio::inherit())
@@ -71,7 +72,7 @@ fn opens_whole(archive: &str, dir: &str, sent_as: &str, sink: &Sink) {
         let done = place.ask(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");
     }
-    let sent = sent(sent_as);
+    let sent = sent(release, &format!("{name}.sent.txt"));
     let mut owed: HashSet<&String> = HashSet::new();
     owed.extend(
         sent.iter()
@@ -88,13 +89,42 @@ fn opens_whole(archive: &str, dir: &str, sent_as: &str, sink: &Sink) {
         owed.remove(&id);
         assert!(arrived.insert(id.clone()), "{id} came twice");
     }
+    if release == 2 {
+        has_its_account_and_suppressions(&place);
+    }
     assert!(up.stop().success());
+    // Messages whose senders got no reply may have arrived too. The next directory must not see them.
+    while !sink.is_silent_for(Duration::from_millis(200)) {}
 }
 
-/// One after the other: both send to the same port.
+fn has_its_account_and_suppressions(place: &Place) {
+    let list = place.ask(&["suppress", "list", "-o", "json"]);
+    let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
+    let entries = list["entries"].as_array().unwrap().iter();
+    let addresses: Vec<_> = entries.map(|entry| entry["address"].clone()).collect();
+    assert_eq!(
+        addresses,
+        ["gone1@else.test", "gone2@else.test", "gone3@else.test"]
+    );
+
+    let password = std::fs::read_to_string(stored(2, "password.txt")).unwrap();
+    // The recipient's domain is paused or unknown, so this message never reaches the sink.
+    let sent = place
+        .command(&["send", "--server", &place.server().to_string()])
+        .args(["--user", "shop@default", "--from", "shop@out.test"])
+        .args(["--to", "ann@paused.test"])
+        .env("POSTROAD_PASSWORD", password.trim())
+        .output()
+        .unwrap();
+    assert!(sent.status.success(), "{sent:?}");
+}
+
+/// One test for all directories, because they send to the same port.
 #[test]
-fn what_the_first_release_stored_opens_whole() {
+fn what_each_release_stored_opens_whole() {
     let sink = Sink::on(TcpListener::bind(TARGET).unwrap());
-    opens_whole("up-stopped.tar.gz", "d1", "up-stopped.sent.txt", &sink);
-    opens_whole("up-killed.tar.gz", "d2", "up-killed.sent.txt", &sink);
+    for release in [1, 2] {
+        opens_whole(release, "up-stopped", "d1", &sink);
+        opens_whole(release, "up-killed", "d2", &sink);
+    }
 }

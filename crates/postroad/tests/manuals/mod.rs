@@ -1,0 +1,45 @@
+//! `--version`, shell completions and man pages.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use crate::world::Place;
+
+fn stdout(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn the_version_names_the_commit() {
+    let head = stdout(Command::new("git").args(["rev-parse", "HEAD"]));
+    let expected = format!("postroad {} ({})\n", env!("CARGO_PKG_VERSION"), &head[..8]);
+    assert_eq!(stdout(&mut Place::new(0).command(&["--version"])), expected);
+}
+
+#[test]
+fn bash_completes_a_subcommand() {
+    let place = Place::new(0);
+    let script = place.dir.path().join("completions");
+    let text = stdout(&mut place.command(&["completions", "bash"]));
+    fs::write(&script, text).unwrap();
+    let complete = r#"source "$0"
+        COMP_WORDS=(postroad queue summ) COMP_CWORD=2
+        _postroad postroad summ queue
+        echo "${COMPREPLY[@]}""#;
+    let words = stdout(Command::new("bash").args(["-c", complete]).arg(script));
+    assert_eq!(words, "summary\n");
+}
+
+#[test]
+fn subcommands_have_man_pages_that_all_users_can_read() {
+    let place = Place::new(0);
+    let directory = place.dir.path().join("man/man1");
+    stdout(place.command(&["man-pages"]).arg(&directory));
+    let page = directory.join("postroad-queue-list.1");
+    assert!(fs::read_to_string(&page).unwrap().contains(r"\-\-state"));
+    let mode = fs::metadata(page).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o644);
+}
