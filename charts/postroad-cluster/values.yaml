@@ -69,8 +69,10 @@ test:
   to: ""
   # Absent: the null sender, to which nothing is ever returned.
   from: "<>"
-  # Absent: cluster.image, or else ghcr.io/postroad/postroad of the chart's appVersion.
+  # Absent: cluster.image, or else the chart's appVersion in the default repository.
   image: ""
+  # The architectures that this image has; empty: any.
+  architectures: [amd64, arm64]
 
 metrics:
   podMonitor:

@@ -1,11 +1,16 @@
 # Image of the operator, and of the nodes of every RelayCluster that names none.
 image:
+  # Your registry. ghcr.io/postroad/postroad is a placeholder that this project does not own: it is never pulled, and only names an
+  # image that you loaded onto the machines.
   repository: ghcr.io/postroad/postroad
   # Absent: the chart's appVersion.
   tag: ""
   # sha256:…; wins over the tag.
   digest: ""
+  # Of the operator's pods. With the placeholder it is always Never.
   pullPolicy: IfNotPresent
+  # The architectures that the image has. Operators and nodes are scheduled only on these; empty: on any.
+  architectures: [amd64, arm64]
 imagePullSecrets: []
 
 # Operators; one of them works, the others wait for its Lease.

@@ -34,6 +34,8 @@ pub struct Context {
     pub client: Client,
     /// Image of the nodes of clusters that name none.
     pub node_image: String,
+    /// Architectures on which nodes may run; empty for any.
+    pub node_architectures: Vec<String>,
     /// See [`crate::settings::Run::test_clock`].
     pub test_clock: bool,
     /// Pauses after errors.
@@ -79,6 +81,7 @@ impl Context {
     pub fn new(
         client: Client,
         node_image: String,
+        node_architectures: Vec<String>,
         test_clock: bool,
         recorder: Recorder,
         state: PathBuf,
@@ -87,6 +90,7 @@ impl Context {
         Context {
             client,
             node_image,
+            node_architectures,
             test_clock,
             backoff: Backoff::default(),
             recorder,

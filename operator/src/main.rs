@@ -8,6 +8,7 @@
 //! pool/           pods, certificates and refusals of all pools
 //! node_pool/      EdgePool and DeliveryPool: Deployments that drain
 //! queue_pool/     QueuePool: pods and volumes of the operator's own, one change at a time
+//! image.rs        pull policy and architectures of the nodes' image
 //! kinds.rs        which kinds the API server knows
 //! index/          watched resources and versions of Secrets, shared by all controllers
 //! config/         RelayDomain and SubmissionAccount: which count, and how they reach the nodes
@@ -26,7 +27,7 @@
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches};
 use kube::runtime::events::{Recorder, Reporter};
 use kube::{Client, Resource};
 use tokio::signal::unix::{SignalKind, signal};
@@ -47,6 +48,7 @@ mod error;
 mod fail_point;
 mod hostname;
 mod http;
+mod image;
 mod index;
 mod internal_ca;
 mod kinds;
@@ -77,7 +79,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let outcome = match Cli::parse().command {
+    let matches = Cli::command()
+        .version(env!("POSTROAD_VERSION"))
+        .get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let outcome = match cli.command {
         Command::Run(settings) => run(settings).await,
         Command::Crds => print_crds(),
     };
@@ -136,7 +142,7 @@ async fn run(settings: Run) -> anyhow::Result<()> {
             () = stop.cancelled() => Ok(()),
             won = lease::won(&mut leads) => match won {
                 true => {
-                    let with = |index| Context::new(client.clone(), settings.node_image, settings.test_clock, recorder, settings.state, index);
+                    let with = |index| Context::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
                     controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
                 }
                 // The election ended before it was won: it says why.

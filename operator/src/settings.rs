@@ -28,6 +28,14 @@ pub struct Run {
     /// Image of the nodes where a RelayCluster names none
     #[arg(long, env = "POSTROAD_NODE_IMAGE", value_name = "IMAGE")]
     pub node_image: String,
+    /// Architectures that the nodes' image has, such as amd64,arm64; pods are scheduled only on these [default: any]
+    #[arg(
+        long,
+        env = "POSTROAD_NODE_ARCHITECTURES",
+        value_delimiter = ',',
+        value_name = "ARCH"
+    )]
+    pub node_architectures: Vec<String>,
     /// Namespace of this operator, where its Lease lies
     #[arg(long, env = "POD_NAMESPACE", value_name = "NAME")]
     pub namespace: String,

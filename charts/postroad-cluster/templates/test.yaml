@@ -1,5 +1,7 @@
 {{- /* helm test: one mail through an edge into the queue. The reply 250 means that a majority of a shard's copies has it on disk. */ -}}
 {{- $to := include "postroad-cluster.recipient" . }}
+{{- $repository := "ghcr.io/postroad/postroad" }}
+{{- $image := .Values.test.image | default .Values.cluster.image | default (printf "%s:%s" $repository .Chart.AppVersion) }}
 {{- if and $to .Values.edge.enabled }}
 apiVersion: batch/v1
 kind: Job
@@ -23,6 +25,14 @@ spec:
       {{- with .Values.cluster.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- with .Values.test.architectures }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - {key: kubernetes.io/arch, operator: In, values: {{ toJson . }}}
+      {{- end }}
       restartPolicy: Never
       automountServiceAccountToken: false
       securityContext:
@@ -32,8 +42,9 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: send
-        image: {{ .Values.test.image | default .Values.cluster.image | default (printf "ghcr.io/postroad/postroad:%s" .Chart.AppVersion) }}
-        imagePullPolicy: IfNotPresent
+        image: {{ $image }}
+        {{- /* This project does not own the default repository, so it is never pulled. */}}
+        imagePullPolicy: {{ regexMatch "^ghcr\\.io/postroad/postroad([:@]|$)" $image | ternary "Never" "IfNotPresent" }}
         args:
         - send
         - --server={{ .Values.name }}-edge.{{ .Release.Namespace }}.svc:{{ include "postroad-cluster.test-port" . }}

@@ -7,6 +7,31 @@
 {{- end -}}
 {{- end -}}
 
+{{- /* Not empty if the repository is the placeholder. Anyone could publish an image under that name, so it is never pulled. */ -}}
+{{- define "postroad.placeholder" -}}
+{{- if eq .Values.image.repository "ghcr.io/postroad/postroad" }}true{{ end -}}
+{{- end -}}
+
+{{- /* The value affinity, with image.architectures required in each node selector term. A selection by architecture in the values wins. */ -}}
+{{- define "postroad.affinity" -}}
+{{- $label := "kubernetes.io/arch" -}}
+{{- $affinity := deepCopy (.Values.affinity | default dict) -}}
+{{- if and .Values.image.architectures (not (hasKey (.Values.nodeSelector | default dict) $label)) -}}
+  {{- $required := dict "key" $label "operator" "In" "values" .Values.image.architectures -}}
+  {{- $nodes := $affinity.nodeAffinity | default dict -}}
+  {{- $terms := ($nodes.requiredDuringSchedulingIgnoredDuringExecution).nodeSelectorTerms | default (list (dict)) -}}
+  {{- range $term := $terms -}}
+    {{- $expressions := $term.matchExpressions | default list -}}
+    {{- $selects := false -}}
+    {{- range $expressions }}{{ $selects = or $selects (eq .key $label) }}{{ end -}}
+    {{- if not $selects }}{{ $_ := set $term "matchExpressions" (append $expressions $required) }}{{ end -}}
+  {{- end -}}
+  {{- $_ := set $nodes "requiredDuringSchedulingIgnoredDuringExecution" (dict "nodeSelectorTerms" $terms) -}}
+  {{- $_ := set $affinity "nodeAffinity" $nodes -}}
+{{- end -}}
+{{- with $affinity }}{{ toYaml . }}{{ end -}}
+{{- end -}}
+
 {{- define "postroad.name" -}}
 {{ .Release.Name | trunc 50 | trimSuffix "-" }}-operator
 {{- end -}}

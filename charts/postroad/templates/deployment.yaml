@@ -14,7 +14,12 @@ spec:
       labels:
         {{- include "postroad.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
+      {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+      {{- if include "postroad.placeholder" . }}
+      {{- /* Helm prints no notes when --wait times out, and no operator runs that could write a condition. */}}
+      {{- $_ := set $annotations "postroad.dev/image-note" "The default repository is never pulled. On ErrImageNeverPull, set the chart value image.repository to your registry." }}
+      {{- end }}
+      {{- with $annotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
@@ -35,7 +40,7 @@ spec:
       containers:
       - name: operator
         image: {{ include "postroad.image" . }}
-        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        imagePullPolicy: {{ if include "postroad.placeholder" . }}Never{{ else }}{{ .Values.image.pullPolicy }}{{ end }}
         command: [/bin/postroad-operator]
         args:
         - run
@@ -50,6 +55,9 @@ spec:
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
         - name: POSTROAD_LOG
           value: {{ .Values.log | quote }}
+        {{- with .Values.image.architectures }}
+        - {name: POSTROAD_NODE_ARCHITECTURES, value: {{ join "," . | quote }}}
+        {{- end }}
         - {name: POSTROAD_GATEWAY_PORT, value: "9091"}
         ports:
         - {name: admin, containerPort: 9090, protocol: TCP}
@@ -86,8 +94,8 @@ spec:
       {{- with .Values.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
+      {{- with include "postroad.affinity" . }}
+      affinity: {{- . | nindent 8 }}
       {{- end }}
 {{- if and .Values.podDisruptionBudget.enabled (gt (int .Values.operators) 1) }}
 ---

@@ -5,7 +5,8 @@ use resource::ConditionStatus::{False, True};
 use super::{Conditions, Reason, find};
 
 /// Reasons that only a person can remove. Others may pass: resources are applied in any order, and quotas free up.
-const STALLED: [Reason; 4] = [
+const STALLED: [Reason; 5] = [
+    Reason::ImageNotLoaded,
     Reason::Invalid,
     Reason::QueuePoolConflict,
     Reason::RolloutStalled,

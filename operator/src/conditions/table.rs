@@ -143,6 +143,8 @@ reasons! {
         "Bring the missing queue nodes back: more than half of a group's copies must run. [`postroad queue groups`](../kubernetes.md#questions-to-the-queue) shows which are missing.";
     HostnameMissing: "The relay has no host name that other mail servers can look up.",
         "Set `spec.hostname` of the RelayCluster: [hostname](../hostname.md).";
+    ImageNotLoaded: "A pod's image is in the charts' default repository, which is never pulled, and is not on the pod's machine.",
+        "Push the image to your registry and set `spec.image` of the RelayCluster, or load it onto every machine: [image](../image.md).";
     InPhase: "The key is in the state that `status.phase` names.",
         "[DkimKey](resources.md#dkimkey) explains the phases.";
     Invalid: "The declaration is wrong, or the API server refuses objects that are made from it.",

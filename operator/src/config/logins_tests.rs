@@ -93,7 +93,15 @@ fn context(client: Client) -> Context {
         secrets: Arc::default(),
     };
     let recorder = Recorder::new(client.clone(), reporter);
-    Context::new(client, String::new(), false, recorder, "".into(), index)
+    Context::new(
+        client,
+        String::new(),
+        Vec::new(),
+        false,
+        recorder,
+        "".into(),
+        index,
+    )
 }
 
 /// Otherwise a refused tenant could make the operator read a Secret and describe its contents.

@@ -15,6 +15,7 @@ use super::{
 use crate::conditions::{Conditions, Reason};
 use crate::context::Context;
 use crate::error::Error;
+use crate::image::require_architectures;
 use crate::names::{self, PoolName};
 use crate::place;
 use crate::pool::status::CLUSTER_GENERATION;
@@ -125,6 +126,8 @@ impl Nodes<'_> {
         let (pool, owners) = (self.pool, self.owners.clone());
         let mut deployment = delivery::build(pool, self.cluster, name, image, queue, self.edges);
         deployment["metadata"]["ownerReferences"] = owners.clone();
+        let pod = &mut deployment["spec"]["template"]["spec"];
+        require_architectures(pod, &context.node_architectures);
         let running = super::own::<Deployment>(context, name).await?;
         rollout::gate(&mut deployment, running.as_ref(), self.window_closed);
         let own = pool.name_any();

@@ -21,6 +21,7 @@ use crate::conditions::{Conditions, Reason, find};
 use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
+use crate::image::require_architectures;
 use crate::names::{self, PoolName};
 use crate::network;
 use crate::pki;
@@ -187,6 +188,8 @@ async fn make_edges(
         &mut deployment,
     );
     clients.auth.keep(&mut deployment);
+    let pod = &mut deployment["spec"]["template"]["spec"];
+    require_architectures(pod, &context.node_architectures);
     let closed = home.window_closed.is_some();
     rollout::gate(&mut deployment, clients.running.as_ref(), closed);
     let file = |spec| build::document("EdgePool", namespace, own, &json!(spec));

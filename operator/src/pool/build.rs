@@ -179,7 +179,7 @@ pub fn container(image: &str, args: &[String], template: &Template) -> Value {
     json!({
         "name": "postroad",
         "image": image,
-        "imagePullPolicy": "IfNotPresent",
+        "imagePullPolicy": crate::image::pull_policy(image),
         "args": args,
         "resources": template.resources.clone().unwrap_or_else(usual_resources),
         "securityContext": {

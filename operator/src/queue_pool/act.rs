@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::deletion::delete;
 use crate::error::Error;
 use crate::fail_point;
+use crate::image::require_architectures;
 use crate::names::{self, CLIENT_PORT, PEER_PORT};
 use crate::pki::{self, Leaf};
 use crate::ssa::{self, Controller};
@@ -53,7 +54,7 @@ pub async fn act(
                 mark(parts, &claims, *node, names::USED).await?;
                 fail_point::after("claim-marked");
             }
-            create(&pods, &pod_of(parts, seen, *node), "pod-created").await
+            create(&pods, &pod_of(context, parts, seen, *node), "pod-created").await
         }
         Step::ReplacePods { nodes } => {
             for node in nodes {
@@ -79,7 +80,12 @@ pub async fn act(
         }
         Step::DeletePod { node } => {
             if comes_again(seen, *node) {
-                dry_run(&pods, pod_of(parts, seen, *node), seen.pods.get(node)).await?;
+                dry_run(
+                    &pods,
+                    pod_of(context, parts, seen, *node),
+                    seen.pods.get(node),
+                )
+                .await?;
             }
             delete(&pods, &names::queue_pod(pool, *node)).await?;
             fail_point::after("pod-deleted");
@@ -120,17 +126,19 @@ async fn replace(
         Err(error) => return Err(error.into()),
     }
     // One that ended goes at once, as a rule; else the next look makes the new one.
-    match create(pods, &pod_of(parts, seen, node), "pod-created").await {
+    match create(pods, &pod_of(context, parts, seen, node), "pod-created").await {
         Err(Error::Refused(_)) => Ok(()),
         outcome => outcome,
     }
 }
 
 /// The pod of a node, as it is declared now.
-fn pod_of(parts: &Parts<'_>, seen: &Seen, node: u64) -> serde_json::Value {
+fn pod_of(context: &Context, parts: &Parts<'_>, seen: &Seen, node: u64) -> serde_json::Value {
     let claim = seen.observed.claims.get(&node);
     let initial = claim.and_then(|claim| claim.initial.as_ref());
-    build::pod(parts, node, initial, is_member(seen, node))
+    let mut pod = build::pod(parts, node, initial, is_member(seen, node));
+    require_architectures(&mut pod["spec"], &context.node_architectures);
+    pod
 }
 
 /// A pod of this node is made anew when the present one has gone: the queue has the node, or does not say.

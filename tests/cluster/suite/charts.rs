@@ -37,7 +37,28 @@ const WRONG: [(&str, &str); 3] = [
 ];
 
 /// A chart, values, and what they must lead to.
-const WRITTEN: [(&str, &str, &str); 9] = [
+const WRITTEN: [(&str, &str, &str); 14] = [
+    (
+        CHARTS[0],
+        "image.pullPolicy=Always",
+        "imagePullPolicy: Never\n",
+    ),
+    (
+        CHARTS[0],
+        "image.repository=registry.test/postroad,image.pullPolicy=Always",
+        "imagePullPolicy: Always\n",
+    ),
+    (
+        CHARTS[0],
+        "image.architectures={arm64}",
+        "POSTROAD_NODE_ARCHITECTURES, value: \"arm64\"",
+    ),
+    (CHARTS[1], "test.to=a@b.test", "imagePullPolicy: Never\n"),
+    (
+        CHARTS[1],
+        "test.to=a@b.test,cluster.image=registry.test/postroad:1",
+        "imagePullPolicy: IfNotPresent\n",
+    ),
     (
         CHARTS[1],
         "metrics.dashboard.enabled=true,metrics.dashboard.namespace=grafana",

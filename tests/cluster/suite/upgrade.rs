@@ -43,6 +43,38 @@ fn another_image_reaches_all_nodes_under_load_and_no_mail_is_lost() {
     });
 }
 
+#[test]
+#[ignore = "needs the cluster of tests/cluster/up"]
+fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_to_do() {
+    crate::explained("mail", |cluster| {
+        let relay = Relay::ready(cluster)?;
+        let each = "jsonpath={range .items[*]}{.spec.containers[0].imagePullPolicy} \
+                    {.spec.affinity.nodeAffinity..matchExpressions}{'\\n'}{end}";
+        let ours = "app.kubernetes.io/name in (postroad,postroad-operator)";
+        let pods = relay.kubectl(&["get", "pods", "-A", "-l", ours, "-o", each])?;
+        let restricted =
+            |pod: &str| pod.starts_with("Never ") && pod.contains(r#"["amd64","arm64"]"#);
+        // Seven nodes and two operators.
+        ensure!(
+            pods.lines().count() >= 9 && pods.lines().all(restricted),
+            "{pods}"
+        );
+
+        let absent = "ghcr.io/postroad/postroad:absent";
+        relay.change("relaycluster", &json!({"image": absent}))?;
+        relay.until("the cluster is stalled", 2 * SOON, || {
+            let path = "{.status.conditions[?(@.type=='Stalled')]}";
+            let stalled = relay.field("relaycluster/postroad", path)?;
+            let texts = [r#""True""#, "ImageNotLoaded", absent, "cluster.image"];
+            ensure!(texts.iter().all(|text| stalled.contains(text)), "{stalled}");
+            Ok(())
+        })?;
+        relay.change("relaycluster", &json!({"image": IMAGE}))?;
+        relay.runs(IMAGE)?;
+        relay.settled()
+    });
+}
+
 /// The queue's pods were made first, then those that deliver, then the edges.
 pub fn came_in_order(relay: &Relay<'_>) -> Result<()> {
     let mut before = Vec::new();
