@@ -21,11 +21,12 @@ const CHECK_SBOM: &str = r#"
 [ "$(tar -xOf postroad.tar index.json | jq -r '.manifests[0].digest')" = "$digest" ]
 skopeo copy "docker://$repository@$digest" dir:pulled
 tar -xf "pulled/$(jq -r '.layers[0].digest[7:]' pulled/manifest.json)"
-cmp usr/share/sbom/postroad.spdx.json postroad.spdx.json
-jq -e --slurpfile sbom postroad.spdx.json '.payload | @base64d | fromjson | .predicate == $sbom[0]' postroad.attestation.json
-PYTHONPATH=$tools/spdx-tools python3 -m spdx_tools.spdx.clitools.pyspdxtools --infile postroad.spdx.json
-jq -r '.packages[] | select(.packageFileName) | "\(.checksums[0].checksumValue)  \(.packageFileName)"' postroad.spdx.json | sha256sum --check
-jq -r '.packages[] | "\(.name)-\(.versionInfo)"' postroad.spdx.json | sort >listed
+sbom=postroad.$(dpkg --print-architecture).spdx.json
+cmp usr/share/sbom/postroad.spdx.json $sbom
+jq -e --slurpfile sbom $sbom '.payload | @base64d | fromjson | .predicate == $sbom[0]' postroad.attestation.json
+PYTHONPATH=$tools/spdx-tools python3 -m spdx_tools.spdx.clitools.pyspdxtools --infile $sbom
+jq -r '.packages[] | select(.packageFileName) | "\(.checksums[0].checksumValue)  \(.packageFileName)"' $sbom | sha256sum --check
+jq -r '.packages[] | "\(.name)-\(.versionInfo)"' $sbom | sort >listed
 LC_ALL=C grep -aohE 'registry/src/[[:alnum:]._-]+/[[:alnum:]._+-]+/src/' bin/* | cut -d/ -f4 | sort -u >linked
 [ -z "$(comm -13 listed linked)" ]
 "#;
@@ -44,7 +45,7 @@ jq '.spec.install.spec.deployments[] | {apiVersion: "apps/v1", kind: "Deployment
 diff <(jq -r '.spec.customresourcedefinitions.owned[].name' csv.json | sort) <(kubectl api-resources --api-group=postroad.dev -o name | sort)
 kubectl get clusterrole postroad-operator system:auth-delegator -o json \
     | jq -e --slurpfile csv csv.json '[.items[].rules[]] - [$csv[0].spec.install.spec.clusterPermissions[].rules[]] == []'
-skopeo inspect "docker://$repository-bundle:0.1.0" | jq -e '.Labels["operators.operatorframework.io.bundle.package.v1"] == "postroad"'
+skopeo inspect "docker://$repository-bundle:0.2.0" | jq -e '.Labels["operators.operatorframework.io.bundle.package.v1"] == "postroad"'
 "#;
 
 /// A machine for Podman alone: no network but loopback, and its own /etc, /run and /var/lib.
@@ -135,7 +136,7 @@ fn the_pushed_image_has_a_signature_a_valid_sbom_and_a_valid_bundle() {
         }
         pushed.run(CHECK_SBOM)?;
         pushed.run(CHECK_BUNDLE)?;
-        pushed.run("cargo run -p image -- build --out again.tar\ncmp postroad.tar again.tar")?;
+        pushed.run("cargo run -p release -- image --out again.tar\ncmp postroad.tar again.tar")?;
         pushed.run("rm cosign.key cosign.pub\ncosign generate-key-pair")?;
         let verified = pushed.run(&section(PAGE, "Verify")?);
         ensure!(verified.is_err(), "another key verifies the signature");

@@ -7,14 +7,14 @@ use anyhow::Result;
 use harness::child::run;
 use harness::kubernetes::{Kubernetes, checkout};
 
-/// `cargo run -p image` reuses the build of the tests. skopeo and cosign neither read nor write the user's settings.
+/// `cargo run -p release` reuses the build of the tests. skopeo and cosign neither read nor write the user's settings.
 const FUNCTIONS: &str = r#"
 set -o pipefail
 cargo() {
-    [ "${*:1:4}" = "run -p image --" ]
+    [ "${*:1:4}" = "run -p release --" ]
     shift 4
-    [ "$1" != build ] || set -- "$@" --profile dev
-    command cargo run --quiet --locked --manifest-path "$checkout/Cargo.toml" --bin image -- "$@"
+    [ "$1" != image ] || set -- image "${@: -2}" --profile test --arch "$(dpkg --print-architecture)"
+    (. "$checkout/tests/lib.sh" && unset -f cargo && release "$@")
 }
 skopeo() { HOME=$PWD command skopeo "$@"; }
 cosign() { HOME=$PWD COSIGN_PASSWORD=test command cosign "$@"; }
@@ -24,14 +24,14 @@ cosign() { HOME=$PWD COSIGN_PASSWORD=test command cosign "$@"; }
 pub struct Terminal<'a> {
     cluster: &'a Kubernetes,
     directory: tempfile::TempDir,
-    /// The directory of `tests/image/tools`; `$tools` in the shell.
+    /// The directory of `tests/release/tools`; `$tools` in the shell.
     pub tools: PathBuf,
 }
 
 impl<'a> Terminal<'a> {
-    /// A terminal with these tools of `tests/image/tools`.
+    /// A terminal with these tools of `tests/release/tools`.
     pub fn open(cluster: &'a Kubernetes, tools: &[&str]) -> Result<Terminal<'a>> {
-        let tools = run(Command::new(checkout().join("tests/image/tools")).args(tools))?;
+        let tools = run(Command::new(checkout().join("tests/release/tools")).args(tools))?;
         let directory = tempfile::tempdir()?;
         std::os::unix::fs::symlink(checkout().join("charts"), directory.path().join("charts"))?;
         Ok(Terminal {

@@ -4,14 +4,14 @@
 //! crates for tests, for build scripts and for features that are off.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Command;
 
 use anyhow::Context;
 use serde_json::{Value, json};
 
-use crate::oci::{File, sha256};
+use crate::arch::Arch;
+use crate::file::{File, sha256};
 use crate::programs::PROGRAMS;
-use crate::workspace::{TARGET, VERSION, cargo, output, root, rustc_version};
+use crate::workspace::{VERSION, cargo, output, root, rustc_version};
 
 /// A crate in the dependency graph.
 struct Crate {
@@ -23,16 +23,22 @@ struct Crate {
 }
 
 /// The SBOM of `programs`, which are in the order of [`PROGRAMS`].
-pub fn document(programs: &[File], created: &str) -> anyhow::Result<Value> {
+pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<Value> {
     let mut tree = cargo();
-    tree.args(["tree", "--locked", "--workspace", "--target", TARGET])
-        .args(["--edges=normal,no-proc-macro", "--color=never"])
-        .args(["--prefix=depth", "--format=|{p}|{l}|"]);
+    tree.args([
+        "tree",
+        "--locked",
+        "--workspace",
+        "--target",
+        &arch.target(),
+    ])
+    .args(["--edges=normal,no-proc-macro", "--color=never"])
+    .args(["--prefix=depth", "--format=|{p}|{l}|"]);
     let crates = linked(graph(&output(&mut tree)?)?)?;
     let lock =
         std::fs::read_to_string(root().join("Cargo.lock")).context("cannot read Cargo.lock")?;
     let checksums = checksums(&lock);
-    let runtime = runtime()?;
+    let runtime = runtime(arch)?;
 
     let mut packages = runtime.to_vec();
     let mut relationships = Vec::new();
@@ -78,7 +84,7 @@ pub fn document(programs: &[File], created: &str) -> anyhow::Result<Value> {
         "spdxVersion": "SPDX-2.3", "dataLicense": "CC0-1.0", "SPDXID": "SPDXRef-DOCUMENT",
         "name": format!("postroad-{VERSION}"),
         "documentNamespace": format!("https://postroad.dev/spdx/{unique}"),
-        "creationInfo": {"created": created, "creators": [format!("Tool: postroad-image-{VERSION}")]},
+        "creationInfo": {"created": created, "creators": [format!("Tool: postroad-release-{VERSION}")]},
         "packages": packages,
         "relationships": relationships,
     }))
@@ -150,16 +156,18 @@ fn checksums(lock: &str) -> BTreeMap<String, &str> {
 }
 
 /// The libraries that the toolchain links into every program.
-fn runtime() -> anyhow::Result<[Value; 2]> {
-    let glibc = output(Command::new("getconf").arg("GNU_LIBC_VERSION"))?;
+fn runtime(arch: Arch) -> anyhow::Result<[Value; 2]> {
+    let print_macros = ["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"];
+    let macros = output(arch.tool("gcc").args(print_macros))?;
+    let value = |name: &str| {
+        let prefix = format!("#define {name} ");
+        let value = macros.lines().find_map(|line| line.strip_prefix(&prefix));
+        value.with_context(|| format!("the C compiler for {arch} does not use glibc"))
+    };
+    let glibc = format!("{}.{}", value("__GLIBC__")?, value("__GLIBC_MINOR__")?);
     let rust = rustc_version("release")?;
     let libraries = [
-        (
-            "glibc",
-            glibc.trim().trim_start_matches("glibc "),
-            "LGPL-2.1-or-later",
-            "gnu:glibc",
-        ),
+        ("glibc", glibc.as_str(), "LGPL-2.1-or-later", "gnu:glibc"),
         (
             "rust-std",
             rust.as_str(),
@@ -202,8 +210,8 @@ mod tests {
 
     #[test]
     fn linked_crates_are_listed_and_those_for_tests_and_builds_are_not() {
-        let programs = PROGRAMS.map(|(name, _)| File::text(name, name.to_owned()));
-        let sbom = document(&programs, "1970-01-01T00:00:00Z").unwrap();
+        let programs = PROGRAMS.map(|(name, _)| File::data(name, name));
+        let sbom = document(Arch::host().unwrap(), &programs, "1970-01-01T00:00:00Z").unwrap();
         let packages = sbom["packages"].as_array().unwrap();
         let find = |name: &str| packages.iter().find(|package| package["name"] == name);
         for name in ["raft", "kube-runtime", "aws-lc-sys", "glibc", "rust-std"] {

@@ -87,7 +87,7 @@ mod tests {
         rustc -g --crate-type lib --emit obj $CARGO_ENCODED_RUSTFLAGS "$PWD/rust.rs"
     "#;
 
-    /// `tests/image/reproduce` does the same with the whole image.
+    /// `tests/release/reproduce` does the same with the whole image.
     #[test]
     fn objects_from_two_directories_are_equal_and_hold_no_clock() {
         let place = tempfile::tempdir().unwrap();

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::oci::File;
+use crate::file::File;
 use crate::workspace::{VERSION, output, root};
 
 /// Stands for the namespace, which OLM chooses at installation.
@@ -28,7 +28,7 @@ const EXAMPLES: [&str; 2] = [
     r#"--set-json=accounts=[{"name": "shop", "secretName": "shop-smtp", "senders": ["example.com"]}]"#,
 ];
 
-/// The flags of `image bundle`.
+/// The flags of `release bundle`.
 #[derive(Debug, Args)]
 pub struct Settings {
     /// The image of operator and nodes
@@ -64,7 +64,7 @@ pub fn write(settings: &Settings) -> Result<Vec<File>> {
         directory.display()
     );
     let metadata = serde_saphyr::to_string(&json!({"annotations": annotations(settings)}))?;
-    let mut files = vec![File::text("/metadata/annotations.yaml", metadata)];
+    let mut files = vec![File::data("/metadata/annotations.yaml", metadata)];
     for object in manifests(&settings.image)? {
         let (name, kind) = (text(&object["metadata"]["name"]), text(&object["kind"]));
         let yaml = serde_saphyr::to_string(&object)?;
@@ -72,16 +72,13 @@ pub fn write(settings: &Settings) -> Result<Vec<File>> {
             !yaml.contains(NAMESPACE),
             "the {kind} {name} depends on the release's namespace, which a bundle cannot know"
         );
-        files.push(File::text(
+        files.push(File::data(
             &format!("/manifests/{name}.{}.yaml", kind.to_lowercase()),
             yaml,
         ));
     }
     for file in &files {
-        let path = directory.join(file.path.trim_start_matches('/'));
-        fs::create_dir_all(path.with_file_name(""))
-            .and_then(|()| fs::write(&path, &file.content))
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        file.write_below(directory)?;
     }
     Ok(files)
 }
@@ -122,6 +119,10 @@ fn manifests(image: &str) -> Result<Vec<Value>> {
     .map(|mode| json!({"type": mode, "supported": mode == "AllNamespaces"}));
     let metadata = json!({
         "name": format!("postroad.v{VERSION}"),
+        "labels": {
+            "operatorframework.io/arch.amd64": "supported",
+            "operatorframework.io/arch.arm64": "supported",
+        },
         "annotations": {
             "alm-examples": serde_json::to_string_pretty(&examples)?,
             "capabilities": "Basic Install", "categories": "Networking",

@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-/// The only target that images are made for: glibc, linked statically. It needs no musl, and `getaddrinfo` is not used.
-pub const TARGET: &str = "x86_64-unknown-linux-gnu";
+/// The charts' default repository: a placeholder that is never pulled from.
+pub const DEFAULT_REPOSITORY: &str = "ghcr.io/postroad/postroad";
 /// Postroad's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -1,0 +1,86 @@
+//! Packages the Helm charts, with the release's repository and architectures as their defaults.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::arch::{self, Arch};
+use crate::file::{File, read_tree};
+use crate::workspace::{DEFAULT_REPOSITORY, output, root};
+
+/// Writes both charts into the directory `out`.
+pub fn package(repository: &str, architectures: &[Arch], out: &Path) -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    for file in with_defaults(repository, architectures)? {
+        file.write_below(scratch.path())?;
+    }
+    let charts =
+        ["postroad", "postroad-cluster"].map(|name| scratch.path().join("charts").join(name));
+    let mut helm = Command::new("helm");
+    output(
+        helm.arg("package")
+            .args(charts)
+            .arg("--destination")
+            .arg(out),
+    )
+    .map(drop)
+}
+
+/// The charts' files. The defaults are replaced as text, which keeps the comments.
+fn with_defaults(repository: &str, architectures: &[Arch]) -> Result<Vec<File>> {
+    let mut files = read_tree("charts", &root().join("charts"))?;
+    for (path, old, new) in [
+        (
+            "charts/postroad/values.yaml",
+            format!("repository: {DEFAULT_REPOSITORY}"),
+            format!("repository: {repository:?}"),
+        ),
+        (
+            "charts/postroad/values.yaml",
+            "architectures: [amd64, arm64]".to_owned(),
+            format!("architectures: [{}]", arch::list(architectures)),
+        ),
+        (
+            "charts/postroad-cluster/values.yaml",
+            "architectures: [amd64, arm64]".to_owned(),
+            format!("architectures: [{}]", arch::list(architectures)),
+        ),
+        (
+            "charts/postroad-cluster/templates/test.yaml",
+            format!("$repository := {DEFAULT_REPOSITORY:?}"),
+            format!("$repository := {repository:?}"),
+        ),
+    ] {
+        let file = files.iter_mut().find(|file| file.path == path);
+        let file = file.with_context(|| format!("{path} is missing"))?;
+        let text = str::from_utf8(&file.content)?;
+        ensure!(text.contains(&old), "{path} no longer has `{old}`");
+        file.content = text.replace(&old, &new).into_bytes();
+    }
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::workspace::VERSION;
+
+    #[test]
+    fn packaged_charts_name_the_release_and_its_image() {
+        let files = with_defaults("registry.test:5000/postroad", &[Arch::Arm64]).unwrap();
+        let yaml = |path: &str| -> Value {
+            let file = files.iter().find(|file| file.path == path).unwrap();
+            serde_saphyr::from_slice(&file.content).unwrap()
+        };
+        let image = &yaml("charts/postroad/values.yaml")["image"];
+        assert_eq!(image["repository"], "registry.test:5000/postroad");
+        assert_eq!(image["architectures"], json!(["arm64"]));
+        for name in ["postroad", "postroad-cluster"] {
+            let chart = yaml(&format!("charts/{name}/Chart.yaml"));
+            assert_eq!([&chart["version"], &chart["appVersion"]], [VERSION; 2]);
+        }
+    }
+}

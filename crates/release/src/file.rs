@@ -1,0 +1,85 @@
+//! A file on its way into an image or a package.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use aws_lc_rs::digest;
+
+/// A file in memory.
+#[derive(Clone)]
+pub struct File {
+    /// Its path in the image or package.
+    pub path: String,
+    pub content: Vec<u8>,
+    pub executable: bool,
+}
+
+impl File {
+    /// A file that is not executable.
+    pub fn data(path: &str, content: impl Into<Vec<u8>>) -> File {
+        File {
+            path: path.to_owned(),
+            content: content.into(),
+            executable: false,
+        }
+    }
+
+    /// A copy of the file `from`, which is not executable.
+    pub fn read(path: &str, from: &Path) -> Result<File> {
+        let content = fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
+        Ok(File::data(path, content))
+    }
+
+    /// An executable copy of the file `from`.
+    pub fn program(path: &str, from: &Path) -> Result<File> {
+        Ok(File {
+            executable: true,
+            ..File::read(path, from)?
+        })
+    }
+
+    /// Its permission bits.
+    pub fn mode(&self) -> u32 {
+        if self.executable { 0o755 } else { 0o644 }
+    }
+
+    /// Writes it to its path below `directory`.
+    pub fn write_below(&self, directory: &Path) -> Result<()> {
+        let path = directory.join(self.path.trim_start_matches('/'));
+        fs::create_dir_all(path.with_file_name(""))
+            .and_then(|()| fs::write(&path, &self.content))
+            .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(self.mode())))
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+/// Copies of all files below `directory`, in the order of their paths, which begin with `prefix`.
+pub fn read_tree(prefix: &str, directory: &Path) -> Result<Vec<File>> {
+    let mut files = Vec::new();
+    let entries = fs::read_dir(directory);
+    for entry in entries.with_context(|| format!("cannot list {}", directory.display()))? {
+        let entry = entry?;
+        let path = format!("{prefix}/{}", entry.file_name().display());
+        if entry.file_type()?.is_dir() {
+            files.extend(read_tree(&path, &entry.path())?);
+        } else {
+            files.push(File::read(&path, &entry.path())?);
+        }
+    }
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(files)
+}
+
+/// Writes a file, with its path in the error.
+pub fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
+    fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// The SHA-256 of `content` in hexadecimal.
+pub fn sha256(content: &[u8]) -> String {
+    let sum = digest::digest(&digest::SHA256, content);
+    let bytes = sum.as_ref().iter();
+    bytes.map(|byte| format!("{byte:02x}")).collect()
+}

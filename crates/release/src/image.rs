@@ -1,0 +1,87 @@
+//! Postroad's container image: both programs and their SBOM, with no base image.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use clap::Args;
+use serde_json::json;
+
+use crate::arch::Arch;
+use crate::file::File;
+use crate::oci::Image;
+use crate::workspace::VERSION;
+use crate::{programs, sbom};
+
+/// Where the image holds its SBOM.
+const SBOM_PATH: &str = "/usr/share/sbom/postroad.spdx.json";
+
+/// What to compile.
+#[derive(Debug, Args)]
+pub struct Build {
+    /// Architectures to build for
+    #[arg(long, value_delimiter = ',', default_value = "amd64,arm64")]
+    arch: Vec<Arch>,
+    /// Cargo's profile; `dev` and `test` are unoptimised and not reproducible
+    #[arg(long, default_value = "dist")]
+    profile: String,
+}
+
+/// What was compiled for one architecture.
+pub struct Built {
+    pub arch: Arch,
+    /// In the order of [`programs::PROGRAMS`].
+    pub programs: Vec<File>,
+    /// SPDX, as JSON.
+    pub sbom: String,
+}
+
+impl Build {
+    /// The architectures, sorted and without repetitions.
+    pub fn architectures(&self) -> Vec<Arch> {
+        let mut architectures = self.arch.clone();
+        architectures.sort();
+        architectures.dedup();
+        architectures
+    }
+
+    /// Compiles the programs, and writes their debug information below `symbols`.
+    pub fn run(&self, symbols: &Path, created: &str) -> Result<Vec<Built>> {
+        let architectures = self.architectures();
+        // A missing cross compiler should not show only after the first architecture is built.
+        for arch in &architectures {
+            programs::check_toolchain(*arch)?;
+        }
+        let build = |arch| {
+            let programs = programs::build(arch, &self.profile, symbols)?;
+            let sbom = format!("{:#}\n", sbom::document(arch, &programs, created)?);
+            Ok(Built {
+                arch,
+                programs,
+                sbom,
+            })
+        };
+        architectures.into_iter().map(build).collect()
+    }
+}
+
+/// The image of these builds.
+pub fn assemble(name: String, builds: &[Built]) -> Image {
+    let platform = |built: &Built| {
+        let mut files = built.programs.clone();
+        files.push(File::data(SBOM_PATH, built.sbom.as_str()));
+        (built.arch, files)
+    };
+    Image {
+        name,
+        platforms: builds.iter().map(platform).collect(),
+        labels: json!({
+            "org.opencontainers.image.title": "Postroad",
+            "org.opencontainers.image.version": VERSION,
+        }),
+    }
+}
+
+/// The path of the SBOM for `arch` beside the archive `image`: `postroad.amd64.spdx.json`.
+pub fn sbom_path(image: &Path, arch: Arch) -> PathBuf {
+    image.with_extension(format!("{arch}.spdx.json"))
+}

@@ -1,0 +1,217 @@
+//! Builds the files of a release, with no container engine. See `docs/releasing.md`.
+//!
+//! ```text
+//! cargo run -p release -- all                        every file, in target/packages
+//! cargo run -p release -- image --out postroad.tar   only the image
+//! ```
+//!
+//! An image is an OCI layout in a tar archive, which `ctr images import`, `podman load` and
+//! `skopeo copy oci-archive:FILE` read. The same files give the same bytes.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Parser, Subcommand};
+use jiff::Timestamp;
+use serde_json::json;
+
+mod arch;
+mod archive;
+mod bundle;
+mod charts;
+mod file;
+mod image;
+mod oci;
+mod packages;
+mod programs;
+mod reproducible;
+mod sbom;
+mod workspace;
+
+use arch::Arch;
+use file::{File, sha256};
+use image::{Build, Built};
+use oci::Image;
+use workspace::{DEFAULT_REPOSITORY, VERSION, cargo, output};
+
+#[derive(Debug, Parser)]
+#[command(name = "release", about = "Builds Postroad's packages and images")]
+struct Cli {
+    #[command(subcommand)]
+    command: Subcommands,
+    /// The creation time that the files state, in seconds since 1970
+    #[arg(long, global = true, env = "SOURCE_DATE_EPOCH", default_value_t = 0)]
+    created: i64,
+}
+
+#[derive(Debug, Subcommand)]
+enum Subcommands {
+    /// Write tarballs, Debian packages, the image, the charts, the krew manifest and checksums;
+    /// needs cargo-deb and helm
+    All(All),
+    /// Write Postroad's image, with its SBOMs and debug information beside it
+    Image {
+        #[command(flatten)]
+        build: Build,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Write an image of existing programs for this machine's architecture
+    Pack {
+        #[command(flatten)]
+        output: Output,
+        /// Files by their path in the image; the first is the entry point
+        #[arg(required = true, value_name = "/PATH=FILE")]
+        files: Vec<String>,
+    },
+    /// Write an Operator Lifecycle Manager bundle from the operator's chart; needs helm
+    Bundle {
+        #[command(flatten)]
+        settings: bundle::Settings,
+        /// The archive of the bundle image to write
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+struct All {
+    #[command(flatten)]
+    build: Build,
+    /// The directory for the files; it must be empty or absent
+    #[arg(long, value_name = "DIR", default_value = "target/packages")]
+    out: PathBuf,
+    /// The repository that you will push the image to; the charts default to it
+    #[arg(long, default_value = DEFAULT_REPOSITORY)]
+    repository: String,
+    /// The URL below which you will publish the tarballs, for the krew manifest
+    #[arg(long, default_value = "https://downloads.invalid/postroad")]
+    url: String,
+}
+
+#[derive(Debug, Args)]
+struct Output {
+    /// The archive to write
+    #[arg(long, value_name = "FILE")]
+    out: PathBuf,
+    /// Name and tag of the image; the default is what the charts ask for
+    #[arg(long, default_value_t = format!("{DEFAULT_REPOSITORY}:{VERSION}"))]
+    name: String,
+}
+
+fn main() -> Result<()> {
+    let cli = Cli::parse();
+    let created = Timestamp::from_second(cli.created)
+        .context("--created or SOURCE_DATE_EPOCH is out of range: give seconds since 1970")?;
+    match cli.command {
+        Subcommands::All(all) => write_all(&all, created),
+        Subcommands::Image { build, output } => {
+            oci::tag(&output.name)?;
+            let symbols = output.out.with_added_extension("symbols");
+            build_image(&build, &output, &symbols, created)?;
+            if let [only] = build.architectures()[..] {
+                eprintln!("install the operator with --set 'image.architectures={{{only}}}'");
+            }
+            Ok(())
+        }
+        Subcommands::Pack { output, files } => {
+            let files = files.iter().map(|pair| {
+                let (path, from) = pair
+                    .split_once('=')
+                    .filter(|(path, _)| path.starts_with('/'))
+                    .with_context(|| format!("{pair}: write it like /bin/program=FILE"))?;
+                File::program(path, Path::new(from))
+            });
+            let image = Image {
+                name: output.name,
+                platforms: vec![(Arch::host()?, files.collect::<Result<_>>()?)],
+                labels: json!({}),
+            };
+            write_image(&image, &output.out, created)
+        }
+        Subcommands::Bundle { settings, out } => {
+            let image = Image {
+                name: format!("{DEFAULT_REPOSITORY}-bundle:{VERSION}"),
+                platforms: vec![(Arch::host()?, bundle::write(&settings)?)],
+                labels: bundle::annotations(&settings),
+            };
+            write_image(&image, &out, created)
+        }
+    }
+}
+
+fn write_all(all: &All, created: Timestamp) -> Result<()> {
+    // Everything that can fail quickly comes before the long compilation.
+    output(cargo().args(["deb", "--version"]))
+        .context("cargo-deb is missing: run `cargo install --locked cargo-deb`")?;
+    output(Command::new("helm").arg("version"))?;
+    let out = &all.out;
+    fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
+    ensure!(
+        fs::read_dir(out)?.next().is_none(),
+        "{} is not empty: remove it, or name another directory with --out",
+        out.display()
+    );
+
+    let image = Output {
+        out: out.join(format!("postroad-{VERSION}-image.tar")),
+        name: format!("{}:{VERSION}", all.repository),
+    };
+    let symbols = tempfile::tempdir()?;
+    let builds = build_image(&all.build, &image, symbols.path(), created)?;
+    let debug_files = file::read_tree("symbols", symbols.path())?;
+    if !debug_files.is_empty() {
+        let name = format!("postroad-{VERSION}-symbols.tar.gz");
+        file::write(&out.join(name), archive::tar_gz(&debug_files)?)?;
+    }
+    let native = builds.iter().find(|built| built.arch.is_host());
+    let common = packages::common_files(&native.unwrap_or(&builds[0]).programs[0])?;
+    let mut tarballs = Vec::new();
+    for built in &builds {
+        let mut files = common.clone();
+        files.push(File {
+            path: "postroad".to_owned(),
+            ..built.programs[0].clone()
+        });
+        let tarball = packages::tarball(built.arch, &files)?;
+        tarball.write_below(out)?;
+        tarballs.push((built.arch, sha256(&tarball.content)));
+        packages::deb(built.arch, &files, out, created.as_second())?;
+    }
+    packages::krew_manifest(&all.url, &tarballs)?.write_below(out)?;
+    charts::package(&all.repository, &all.build.architectures(), out)?;
+
+    let sums: String = file::read_tree(".", out)?
+        .iter()
+        .map(|file| format!("{}  {}\n", sha256(&file.content), file.path))
+        .collect();
+    file::write(&out.join("SHA256SUMS"), sums)?;
+    eprintln!("the release files are in {}", out.display());
+    Ok(())
+}
+
+/// Compiles the programs, and writes the image with its SBOMs and debug information.
+fn build_image(
+    build: &Build,
+    output: &Output,
+    symbols: &Path,
+    created: Timestamp,
+) -> Result<Vec<Built>> {
+    let builds = build.run(symbols, &created.to_string())?;
+    for built in &builds {
+        file::write(&image::sbom_path(&output.out, built.arch), &built.sbom)?;
+    }
+    let image = image::assemble(output.name.clone(), &builds);
+    write_image(&image, &output.out, created)?;
+    Ok(builds)
+}
+
+fn write_image(image: &Image, out: &Path, created: Timestamp) -> Result<()> {
+    let (archive, digest) = image.archive(&created.to_string())?;
+    file::write(out, &archive)?;
+    let (name, kib) = (&image.name, archive.len() / 1024);
+    eprintln!("{name}@{digest}: {}, {kib} KiB", out.display());
+    Ok(())
+}

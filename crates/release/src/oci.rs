@@ -1,0 +1,181 @@
+//! An OCI image layout (image-spec 1.1) in a tar archive, with one layer for each architecture.
+//!
+//! Layers are not compressed: registries and runtimes accept them, and loading is quicker.
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+
+use crate::arch::Arch;
+use crate::archive;
+use crate::file::{File, sha256};
+
+/// A user that no host has. Kubernetes' `runAsNonRoot` needs a number.
+const USER: &str = "65532:65532";
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+
+/// An image. The first executable file of a platform is its entry point.
+pub struct Image {
+    /// With the tag, like `localhost/postroad:dev`.
+    pub name: String,
+    pub platforms: Vec<(Arch, Vec<File>)>,
+    pub labels: Value,
+}
+
+impl Image {
+    /// Returns the archive and the image's digest. With several platforms, that is the digest of
+    /// the index that lists them.
+    pub fn archive(&self, created: &str) -> Result<(Vec<u8>, String)> {
+        let tag = tag(&self.name)?;
+        let mut layout = Layout::default();
+        let mut manifests = Vec::new();
+        for (arch, files) in &self.platforms {
+            let entrypoint = files.iter().find(|file| file.executable);
+            let layer = archive::tar(files)?;
+            let layer = layout.blob("application/vnd.oci.image.layer.v1.tar", layer);
+            let config = json!({
+                "architecture": arch.to_string(),
+                "created": created,
+                "os": "linux",
+                "config": {
+                    "Entrypoint": entrypoint.map(|file| [&file.path]), "Labels": self.labels,
+                    "Env": ["PATH=/bin"], "User": USER, "WorkingDir": "/",
+                },
+                "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
+            });
+            let config = layout.json("application/vnd.oci.image.config.v1+json", &config);
+            let manifest = json!({
+                "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer],
+            });
+            let mut manifest = layout.json(MANIFEST, &manifest);
+            manifest["platform"] = json!({"architecture": arch.to_string(), "os": "linux"});
+            manifests.push(manifest);
+        }
+        let mut top = match &manifests[..] {
+            [only] => only.clone(),
+            all => layout.json(INDEX, &index(all)),
+        };
+        let digest = top["digest"].as_str().unwrap_or_default().to_owned();
+        top["annotations"] = json!({
+            // containerd takes the whole name from the first, other tools the tag from the second.
+            "io.containerd.image.name": self.name,
+            "org.opencontainers.image.ref.name": tag,
+        });
+        let mut files = layout.0;
+        files.push(File::data(
+            "oci-layout",
+            r#"{"imageLayoutVersion":"1.0.0"}"#,
+        ));
+        files.push(File::data("index.json", index(&[top]).to_string()));
+        Ok((archive::tar(&files)?, digest))
+    }
+}
+
+/// The tag of an image's name.
+pub fn tag(name: &str) -> Result<&str> {
+    name.rsplit_once(':')
+        .map(|(_, tag)| tag)
+        // A colon before a slash belongs to the registry's port.
+        .filter(|tag| !tag.contains('/'))
+        .with_context(|| format!("{name}: the name has no tag; write it like {name}:dev"))
+}
+
+fn index(manifests: &[Value]) -> Value {
+    json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests})
+}
+
+#[derive(Default)]
+struct Layout(Vec<File>);
+
+impl Layout {
+    /// Adds content under its digest and returns its descriptor.
+    fn blob(&mut self, kind: &str, content: Vec<u8>) -> Value {
+        let (hex, size) = (sha256(&content), content.len());
+        self.0
+            .push(File::data(&format!("blobs/sha256/{hex}"), content));
+        json!({"mediaType": kind, "digest": format!("sha256:{hex}"), "size": size})
+    }
+
+    fn json(&mut self, kind: &str, document: &Value) -> Value {
+        self.blob(kind, document.to_string().into_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::process::Command;
+
+    use super::*;
+
+    const CREATED: &str = "1970-01-01T00:00:00Z";
+
+    fn unpack(archive: &[u8], into: &Path) {
+        let tar = into.with_extension("tar");
+        std::fs::write(&tar, archive).expect("a directory of its own");
+        std::fs::create_dir(into).expect("a directory of its own");
+        let status = Command::new("tar")
+            .arg("-xf")
+            .arg(&tar)
+            .arg("-C")
+            .arg(into)
+            .status();
+        assert!(status.expect("tar runs").success());
+    }
+
+    #[test]
+    fn each_architecture_has_its_own_files_and_every_digest_is_right() {
+        for architectures in [&[Arch::Arm64][..], &[Arch::Amd64, Arch::Arm64]] {
+            let place = tempfile::tempdir().unwrap();
+            let platform = |arch: &Arch| {
+                let mut program = File::data("/usr/bin/program", arch.to_string());
+                program.executable = true;
+                (*arch, vec![program])
+            };
+            let image = Image {
+                name: "localhost/a:1".into(),
+                platforms: architectures.iter().map(platform).collect(),
+                labels: json!({}),
+            };
+            let (archive, digest) = image.archive(CREATED).unwrap();
+            let layout = place.path().join("layout");
+            unpack(&archive, &layout);
+
+            let read = |name: &str| std::fs::read(layout.join(name)).unwrap();
+            let follow = |descriptor: &Value| {
+                let digest = descriptor["digest"].as_str().unwrap();
+                let content = read(&format!("blobs/{}", digest.replace(':', "/")));
+                assert_eq!(descriptor["size"], content.len());
+                assert_eq!(digest, format!("sha256:{}", sha256(&content)));
+                content
+            };
+            let json = |content: &[u8]| serde_json::from_slice::<Value>(content).unwrap();
+            let mut index = json(&read("index.json"));
+            assert_eq!(index["manifests"][0]["digest"], digest);
+            if architectures.len() > 1 {
+                index = json(&follow(&index["manifests"][0]));
+            }
+            for (number, arch) in architectures.iter().map(Arch::to_string).enumerate() {
+                let descriptor = &index["manifests"][number];
+                assert_eq!(descriptor["platform"]["architecture"], arch);
+                let manifest = json(&follow(descriptor));
+                let config = json(&follow(&manifest["config"]));
+                assert_eq!(config["architecture"], arch);
+                assert_eq!(config["config"]["Entrypoint"], json!(["/usr/bin/program"]));
+                assert_eq!(config["config"]["User"], USER);
+                let root = place.path().join(&arch);
+                unpack(&follow(&manifest["layers"][0]), &root);
+                let program = std::fs::read_to_string(root.join("usr/bin/program"));
+                assert_eq!(program.unwrap(), arch);
+            }
+        }
+    }
+
+    #[test]
+    fn a_name_without_a_tag_is_refused() {
+        for name in ["postroad", "localhost:5000/postroad"] {
+            let error = tag(name).unwrap_err();
+            assert!(error.to_string().contains("postroad:dev"), "{error}");
+        }
+    }
+}

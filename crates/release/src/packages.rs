@@ -1,0 +1,116 @@
+//! Packages of the `postroad` program: tarballs, Debian packages and the krew manifest.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use serde_json::json;
+
+use crate::arch::Arch;
+use crate::archive;
+use crate::file::{File, read_tree};
+use crate::workspace::{VERSION, cargo, output, root};
+
+/// Each shell, and the name under which it looks for the completions of `postroad`.
+const COMPLETIONS: [(&str, &str); 3] = [
+    ("bash", "postroad.bash"),
+    ("fish", "postroad.fish"),
+    ("zsh", "_postroad"),
+];
+
+/// The files that are the same in every package. `program` writes the man pages and completions,
+/// so it must run on this machine.
+pub fn common_files(program: &File) -> Result<Vec<File>> {
+    let scratch = tempfile::tempdir()?;
+    program.write_below(scratch.path())?;
+    let postroad = || Command::new(scratch.path().join("bin/postroad"));
+    let man = scratch.path().join("man");
+    output(postroad().arg("man-pages").arg(&man))
+        .context("cannot generate the man pages: include this machine's architecture in --arch")?;
+    let mut files = read_tree("man", &man)?;
+    for (shell, name) in COMPLETIONS {
+        let script = output(postroad().args(["completions", shell]))?;
+        files.push(File::data(&format!("completions/{name}"), script));
+    }
+    for (name, source) in [
+        ("LICENSE", "LICENSE"),
+        ("example/example.yaml", "tests/examples/relay/example.yaml"),
+        ("README.md", "README.md"),
+        (
+            "postroad.service",
+            "crates/postroad/debian/postroad.service",
+        ),
+    ] {
+        files.push(File::read(name, &root().join(source))?);
+    }
+    Ok(files)
+}
+
+/// The name of a tarball without `.tar.gz`, and of the directory in it.
+fn stem(arch: Arch) -> String {
+    format!("postroad-{VERSION}-linux-{arch}")
+}
+
+/// A compressed tarball of `files`.
+pub fn tarball(arch: Arch, files: &[File]) -> Result<File> {
+    let mut files = files.to_vec();
+    for file in &mut files {
+        file.path = format!("{}/{}", stem(arch), file.path);
+    }
+    let name = format!("{}.tar.gz", stem(arch));
+    Ok(File::data(&name, archive::tar_gz(&files)?))
+}
+
+/// Writes a Debian package of `files` into the directory `out`. `crates/postroad/Cargo.toml` says
+/// where each file is installed.
+pub fn deb(arch: Arch, files: &[File], out: &Path, created_seconds: i64) -> Result<()> {
+    // cargo-deb looks for its assets in a target directory.
+    let staging = tempfile::tempdir()?;
+    for file in files {
+        file.write_below(&staging.path().join(arch.target()).join("release"))?;
+    }
+    let package = std::path::absolute(out.join(format!("postroad_{VERSION}-1_{arch}.deb")))?;
+    let mut deb = cargo();
+    deb.args(["deb", "--package=postroad", "--no-build", "--no-strip"])
+        .args(["--no-dbgsym", "--locked", "--target", &arch.target()])
+        .arg("--output")
+        .arg(package)
+        .env("CARGO_TARGET_DIR", staging.path())
+        .env("SOURCE_DATE_EPOCH", created_seconds.to_string());
+    output(&mut deb).map(drop)
+}
+
+/// The manifest with which krew installs the kubectl plugin. `tarballs` has each tarball's SHA-256;
+/// they will be published below `url`.
+pub fn krew_manifest(url: &str, tarballs: &[(Arch, String)]) -> Result<File> {
+    let platforms = tarballs.iter().map(|(arch, sha256)| {
+        let stem = stem(*arch);
+        let files = ["postroad", "LICENSE"]
+            .map(|name| json!({"from": format!("{stem}/{name}"), "to": "."}));
+        json!({
+            "selector": {"matchLabels": {"os": "linux", "arch": arch.to_string()}},
+            "uri": format!("{}/{stem}.tar.gz", url.trim_end_matches('/')),
+            "sha256": sha256,
+            "files": files,
+            // krew links it as kubectl-postroad, and that name makes the program a plugin.
+            "bin": "postroad",
+        })
+    });
+    let manifest = json!({
+        "apiVersion": "krew.googlecontainertools.github.com/v1alpha2",
+        "kind": "Plugin",
+        "metadata": {"name": "postroad"},
+        "spec": {
+            "version": format!("v{VERSION}"),
+            "shortDescription": "Inspect and manage a Postroad mail queue",
+            "description": "Shows the status of a Postroad relay, traces messages, and holds, \
+                            releases or drops queued mail.",
+            "platforms": platforms.collect::<Vec<_>>(),
+        },
+    });
+    // krew requires the file to be named after the plugin.
+    Ok(File::data(
+        "postroad.yaml",
+        serde_saphyr::to_string(&manifest)?,
+    ))
+}

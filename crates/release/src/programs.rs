@@ -1,0 +1,104 @@
+//! Compiles and strips the static programs for one architecture.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::arch::Arch;
+use crate::file::File;
+use crate::reproducible;
+use crate::workspace::{cargo, output, rustc};
+
+/// The programs in `/bin`, each with its package. The first is the entry point.
+pub const PROGRAMS: [(&str, &str); 2] =
+    [("postroad", "postroad"), ("postroad-operator", "operator")];
+
+/// Fails with the remedy if a compiler for `arch` is missing.
+pub fn check_toolchain(arch: Arch) -> Result<()> {
+    let target = arch.target();
+    let sysroot = rustc("--print=sysroot")?;
+    let library = Path::new(sysroot.trim_end())
+        .join("lib/rustlib")
+        .join(&target);
+    ensure!(
+        library.exists(),
+        "Rust has no standard library for {arch}: run `rustup target add {target}`, \
+         or leave {arch} out with --arch"
+    );
+    output(arch.tool("gcc").arg("--version"))
+        .with_context(|| format!("no C compiler for {arch} (Debian: crossbuild-essential-{arch})"))
+        .map(drop)
+}
+
+/// Builds [`PROGRAMS`] and returns them in that order. Their debug information goes to `symbols`,
+/// except in the profiles `dev` and `test`.
+pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
+    let target = arch.target();
+    let metadata = ["metadata", "--locked", "--format-version=1"];
+    let metadata = output(cargo().args(metadata).args(["--filter-platform", &target]))?;
+    let metadata: Value = serde_json::from_str(&metadata)?;
+    let target_directory = metadata["target_directory"]
+        .as_str()
+        .context("cargo metadata names no target directory")?;
+    let for_tests = ["dev", "test"].contains(&profile);
+    let mut build = cargo();
+    build
+        // With fewer packages, dependencies would have other features than in tests and be rebuilt.
+        .args(["build", "--locked", "--workspace"])
+        .args(["--target", &target, "--profile", profile])
+        .args(PROGRAMS.iter().flat_map(|(name, _)| ["--bin", *name]));
+    if !arch.is_host() {
+        build.env(
+            arch.cargo_variable("LINKER"),
+            arch.tool("gcc").get_program(),
+        );
+    }
+    if for_tests {
+        // The flags of tests/lib.sh: any other flag would compile everything again.
+        let flags = "-C target-feature=+crt-static";
+        build.env(arch.cargo_variable("RUSTFLAGS"), flags);
+    } else {
+        build.envs(reproducible::environment(&metadata)?);
+    }
+    let status = build.status().context("cannot run cargo")?;
+    ensure!(status.success(), "cargo build failed: {status}");
+
+    let directory = if for_tests { "debug" } else { profile };
+    let built = Path::new(target_directory).join(target).join(directory);
+    // Tests keep the names of functions, for the backtraces in their logs.
+    let level = if for_tests {
+        "--strip-debug"
+    } else {
+        "--strip-all"
+    };
+    let scratch = tempfile::tempdir()?;
+    let mut files = Vec::new();
+    for (name, _) in PROGRAMS {
+        let (program, stripped) = (built.join(name), scratch.path().join(name));
+        let mut strip = arch.tool("strip");
+        output(strip.args([level, "-o"]).arg(&stripped).arg(&program))?;
+        if !for_tests {
+            let debug_file = symbols.join(arch.to_string()).join(format!("{name}.debug"));
+            keep_symbols(arch, &program, &debug_file, &stripped)?;
+        }
+        files.push(File::program(&format!("/bin/{name}"), &stripped)?);
+    }
+    Ok(files)
+}
+
+/// Writes the debug information of `program` to `debug_file`, and links `stripped` to it.
+fn keep_symbols(arch: Arch, program: &Path, debug_file: &Path, stripped: &Path) -> Result<()> {
+    let directory = debug_file.with_file_name("");
+    std::fs::create_dir_all(&directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
+    let mut keep = arch.tool("objcopy");
+    output(keep.arg("--only-keep-debug").arg(program).arg(debug_file))?;
+    let mut link = arch.tool("objcopy");
+    output(
+        link.arg("--add-gnu-debuglink")
+            .arg(debug_file)
+            .arg(stripped),
+    )
+    .map(drop)
+}

@@ -1,0 +1,47 @@
+# shellcheck shell=bash
+# Shared by the test scripts. Sourced, not run.
+
+checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+
+# Servers are installed where only root's PATH leads.
+export PATH="$PATH:/usr/sbin:/sbin:/usr/local/go/bin"
+
+# Every script builds this one configuration, so nothing is compiled twice. It is linked statically
+# like the release files, and the test cluster's image has the very programs that were tested.
+export CARGO_BUILD_TARGET
+CARGO_BUILD_TARGET=$(uname -m)-unknown-linux-gnu
+export "CARGO_TARGET_$(uname -m | tr '[:lower:]' '[:upper:]')_UNKNOWN_LINUX_GNU_RUSTFLAGS=-C target-feature=+crt-static"
+# Incremental compilation slows the first build down. Set it to 1 while you edit and test in turns.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+
+# The directory of the programs in that configuration.
+programs=$(cd "$checkout" && realpath -m "${CARGO_TARGET_DIR:-target}/$CARGO_BUILD_TARGET/debug")
+
+step() { printf '\n== %s\n' "$*"; }
+
+as_root() { if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo "$@"; fi; }
+
+# install_packages PACKAGE...: installs those Debian packages that are missing, unless
+# POSTROAD_NO_INSTALL is set. Without apt-get it only names them.
+install_packages() {
+    local package missing=()
+    for package in "$@"; do
+        [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
+    done
+    [ "${#missing[@]}" -gt 0 ] || return 0
+    if [ -n "${POSTROAD_NO_INSTALL:-}" ] || ! command -v apt-get >/dev/null; then
+        echo "not installing these Debian packages; tests fail without their programs: ${missing[*]}" >&2
+        return 0
+    fi
+    step "install ${missing[*]}"
+    local apt=(as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=300)
+    local install=("${apt[@]}" install -y --no-install-recommends "${missing[@]}")
+    # The package lists may be missing or stale.
+    "${install[@]}" >/dev/null 2>&1 || { "${apt[@]}" update >/dev/null && "${install[@]}" >/dev/null; }
+}
+
+# Runs the program of crates/release from the same build as the tests.
+release() {
+    (cd "$checkout" && cargo build --quiet --locked --workspace --profile test --bin release)
+    "$programs/release" "$@"
+}
