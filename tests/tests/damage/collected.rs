@@ -21,7 +21,7 @@ use proto::v1::{AdminAction, ItemFilter};
 /// RELOCATED_BODY.
 const AGAIN: u8 = 6;
 /// Of what passes the last one of so many is parked: some in each segment, which are copied when the segment is given back.
-const PARKED_ONE_OF: u64 = 25;
+const PARKED_ONE_OF: u64 = 10;
 /// Copies that are waited for.
 const COPIES: usize = 40;
 /// Bodies of which one octet is turned over: in the header, in the body, in the digest that the collector took of it.
@@ -169,7 +169,7 @@ async fn trap_9_one_byte_of_a_body_that_was_written_again_loses_nothing_and_stop
     let mut domains = vec!["live.test"; PARKED_ONE_OF as usize - 1];
     domains.push("parked.test");
     let load = Load {
-        octets: (3_000, 9_000),
+        octets: (12_000, 36_000),
         ..Load::new(ENDLESS, &domains)
     };
     let mut client = Client::start(&cluster.edges, load);

@@ -38,10 +38,10 @@ async fn first_indexes(admin: &QueueClient) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     // Each segment of the log holds about one parked message.
-    let one_of = size(200, 10_000);
-    let (disk, segment) = size(("96MiB", "2MiB"), ("2GiB", "64MiB"));
+    let one_of = size(25, 10_000);
+    let (disk, segment) = size(("64MiB", "1MiB"), ("2GiB", "64MiB"));
     // The full size parks 50 messages in 310 segments: 3.2 GB, were each to pin its own.
-    let (count, octets) = size((40_000, 10_000), (500_000, 40_000));
+    let (count, octets) = size((5_000, 45_000), (500_000, 40_000));
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
     let parks = Sink::with(
