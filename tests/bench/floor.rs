@@ -45,11 +45,11 @@ fn start_all(dir: &Path, namespace: &Namespace, roles: &[&[&str]]) -> Result<Vec
     roles.iter().enumerate().map(one).collect()
 }
 
-/// Always a release build: any other would raise the floor.
+/// Always the profile `dist`: any other would raise the floor.
 fn build() -> Result<PathBuf> {
     let built = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .args(["build", "--quiet", "--release", "-p", "floor"])
+        .args(["build", "--quiet", "--profile=dist", "-p", "floor"])
         .arg("--message-format=json-render-diagnostics")
         .stderr(Stdio::inherit())
         .output()?;

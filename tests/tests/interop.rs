@@ -59,7 +59,7 @@ const SOON: Duration = Duration::from_secs(30);
 /// Runs a test where it can be run.
 fn with(spec: Spec, test: impl FnOnce(&mut World) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("left out: POSTROAD_SKIP_INTEROP is set");
+        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;
     }
     let outcome = World::start(spec).and_then(|mut world| {

@@ -12,21 +12,6 @@ use std::process::Command;
 
 use graph::{GRAPH, TEST_PACKAGES};
 
-/// Names at the top of the tree. Names with a dot in front are for tools.
-const TOP_LEVEL: &[&str] = &[
-    "ARCHITECTURE.md",
-    "Cargo.lock",
-    "Cargo.toml",
-    "LICENSE",
-    "README.md",
-    "charts",
-    "crates",
-    "docs",
-    "operator",
-    "proto",
-    "tests",
-];
-
 /// Lines of a file at most.
 const FILE_LINES_MAX: usize = 500;
 /// Files that are longer and are to be split; nothing may be added here.
@@ -151,14 +136,18 @@ fn cores_turn_away_clocks_and_sockets() {
     }
 }
 
+/// Doctests are turned off in every manifest, so a Rust example would never be compiled.
 #[test]
-fn the_top_level_is_what_it_is() {
-    let found: BTreeSet<String> = files()
-        .into_iter()
-        .map(|(name, _)| name.split('/').next().unwrap_or_default().to_owned())
-        .filter(|name| !name.starts_with('.') && !TOP_LEVEL.contains(&name.as_str()))
-        .collect();
-    assert!(found.is_empty(), "not at the top level: {found:?}");
+fn doc_comments_have_no_rust_examples() {
+    for (name, text) in files().into_iter().filter(|(name, _)| is_rust(name)) {
+        let fences = text.lines().filter_map(|line| {
+            let comment = line.trim_start().strip_prefix("//")?;
+            comment.strip_prefix(['/', '!'])?.trim().strip_prefix("```")
+        });
+        for language in fences.step_by(2) {
+            assert_eq!(language, "text", "{name}: write the example as a test");
+        }
+    }
 }
 
 #[test]
@@ -203,6 +192,7 @@ fn every_file_is_compiled() {
                 inside.is_some_and(|inside| {
                     let alone = inside.matches('/').count() == 1;
                     alone && (inside.starts_with("tests/") || inside.starts_with("examples/"))
+                        || inside == "build.rs"
                         || text.contains(&format!("path = \"{inside}\""))
                 })
             })

@@ -1,5 +1,5 @@
 # Applications log in here with a password; the relay logs in to their provider with OAuth 2.0. The provider is a program of the tests:
-#   cargo run --release -p tests --bin provider
+#   cargo run -p tests --bin provider
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: example-com}

@@ -14,7 +14,9 @@ pub fn folder() -> PathBuf {
 pub fn fetched(language: &str) -> Result<Option<PathBuf>> {
     let skipped = std::env::var("POSTROAD_SKIP_CLIENTS").unwrap_or_default();
     if skipped.split_whitespace().any(|one| one == language) {
-        eprintln!("clients of {language} are left out: POSTROAD_SKIP_CLIENTS names them");
+        eprintln!(
+            "skipped: the part that needs another language's toolchain (POSTROAD_SKIP_CLIENTS)"
+        );
         return Ok(None);
     }
     let output = Command::new(folder().join("fetch"))

@@ -17,7 +17,7 @@ use super::{Dialogue, SOON};
 #[test]
 fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<()> {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("left out: POSTROAD_SKIP_INTEROP is set");
+        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return Ok(());
     }
     postfix::installed()?;

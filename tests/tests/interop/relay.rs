@@ -174,7 +174,7 @@ impl Relay {
 /// Runs a test where it can be run.
 pub fn with(resources: &str, test: impl FnOnce(&mut Relay) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("left out: POSTROAD_SKIP_INTEROP is set");
+        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;
     }
     if let Err(error) = Relay::new(resources).and_then(|mut relay| test(&mut relay)) {

@@ -169,6 +169,15 @@ fn settings_of_the_manual_work_as_they_stand() {
 #[test]
 #[ignore = "needs Python 3.12 or later, which the variable PYTHON may name"]
 fn settings_of_the_newest_django() {
+    let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".into());
+    let check = "import sys; sys.exit(sys.version_info < (3, 12))";
+    let status = std::process::Command::new(python)
+        .args(["-c", check])
+        .status();
+    if !status.is_ok_and(|status| status.success()) {
+        eprintln!("skipped: needs Python 3.12 or later; name it in PYTHON");
+        return;
+    }
     all_send(&[fetching(app("Django", 1, "django"), "python")]);
 }
 

@@ -232,7 +232,7 @@ impl World {
 
 fn with(test: impl FnOnce(&World) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("left out: POSTROAD_SKIP_INTEROP is set");
+        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;
     }
     let outcome = World::start().and_then(|world| {

@@ -41,7 +41,7 @@ pub fn results(message: &[u8]) -> Vec<String> {
 #[test]
 fn inbound_mail_is_marked_and_a_forgery_is_refused_where_all_recipients_enforce() -> Result<()> {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
-        eprintln!("left out: POSTROAD_SKIP_INTEROP is set");
+        eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return Ok(());
     }
     let key = Key::new("origin.test")?;

@@ -44,7 +44,7 @@ fn enter(test: &str) {
             std::env::var_os(SKIP).is_some(),
             "this test needs root or user namespaces; {SKIP}=1 leaves it out: {output:?}"
         );
-        eprintln!("left out: no namespaces here");
+        eprintln!("skipped: no namespaces here");
         return;
     }
     let folder = tempfile::tempdir().unwrap();

@@ -23,7 +23,7 @@ pub fn port(addresses: &[IpAddr]) -> Option<u16> {
             std::env::var_os(SKIP).is_some(),
             "knotd is missing: apt-get install knot, or set {SKIP}=1 to leave this test out"
         );
-        eprintln!("left out: knotd is missing");
+        eprintln!("skipped: knotd is missing");
         return None;
     }
     Some(free_port_on(addresses).unwrap())

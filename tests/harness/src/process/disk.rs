@@ -57,7 +57,7 @@ impl Drop for SmallDisk {
 /// They are, and this machine lets us mount none: a test that did nothing must not look as if it had passed.
 pub fn can_mount() -> bool {
     if std::env::var_os("POSTROAD_SKIP_DISKS").is_some() {
-        eprintln!("left out: POSTROAD_SKIP_DISKS is set");
+        eprintln!("skipped: POSTROAD_SKIP_DISKS is set");
         return false;
     }
     let tried = tempfile::tempdir()

@@ -210,9 +210,11 @@ fn build() -> Result<PathBuf> {
         "--bin",
         "postroad",
     ]);
-    if profile.ends_with("release") {
-        cargo.arg("--release");
-    }
+    // Tests are built with the profile `test`, whose directory is `debug`.
+    let directory = profile.file_name().filter(|name| *name != "debug");
+    cargo
+        .arg("--profile")
+        .arg(directory.unwrap_or("test".as_ref()));
     ensure!(cargo.status()?.success(), "postroad could not be built");
     Ok(profile.join("postroad"))
 }

@@ -1,0 +1,195 @@
+//! Runs the tests of all test executables side by side. `tests/run` builds and calls it.
+//!
+//! `cargo test` runs one executable at a time with one test for each core, although most process
+//! tests only wait. This runner starts tests until their CPU shares add up to the machine.
+//! cargo-nextest could do that too, but compiling it takes longer than it saves, and it cannot
+//! count a test that skips itself at run time.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+
+mod schedule;
+mod test;
+
+use schedule::{CORE, Needs, Schedule};
+use test::{Outcome, Test, Verdict};
+
+/// Cores that are used by default at most. Beyond that, tests would mostly wait for the disk.
+const CORES_MAX: usize = 8;
+/// Passing tests that take less are printed only with `--verbose`.
+const SLOW: Duration = Duration::from_secs(5);
+
+#[derive(Parser)]
+#[command(about = "Runs the tests that Cargo built")]
+struct Cli {
+    /// File with the output of `cargo test --no-run --message-format=json`
+    #[arg(long)]
+    artifacts: PathBuf,
+    /// File that says what each test needs
+    #[arg(long)]
+    schedule: PathBuf,
+    /// Also run ignored tests, except measurements and the Kubernetes suite
+    #[arg(long)]
+    all: bool,
+    /// Skip the tests that need root
+    #[arg(long)]
+    no_root: bool,
+    /// Cores to keep busy [default: all, up to 8]
+    #[arg(long)]
+    cores: Option<NonZeroU32>,
+    /// Seconds after which a test counts as hung
+    #[arg(long, default_value_t = 600)]
+    timeout: u32,
+    /// Print every test
+    #[arg(long)]
+    verbose: bool,
+    /// A line to print before the counts
+    #[arg(long)]
+    note: Option<String>,
+    /// Run only tests whose names contain one of these
+    filters: Vec<String>,
+}
+
+#[derive(Default)]
+struct Summary {
+    passed: usize,
+    failed: Vec<String>,
+    /// The number of tests for each reason.
+    skipped: BTreeMap<String, usize>,
+}
+
+fn main() -> Result<ExitCode> {
+    let cli = Cli::parse();
+    let read = |path: &PathBuf| {
+        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    };
+    let in_schedule = || format!("invalid schedule {}", cli.schedule.display());
+    let schedule = Schedule::parse(&read(&cli.schedule)?).with_context(in_schedule)?;
+    let tests = test::discover(&read(&cli.artifacts)?)?;
+    let needs: Vec<Needs> = tests
+        .iter()
+        .map(|test| schedule.needs(&test.name))
+        .collect();
+    schedule.check_used(&needs).with_context(in_schedule)?;
+
+    let mut queue: Vec<(&Test, Needs)> = tests.iter().zip(needs).collect();
+    queue.retain(|(test, _)| {
+        cli.filters.is_empty() || cli.filters.iter().any(|filter| test.name.contains(filter))
+    });
+    ensure!(!queue.is_empty(), "no test matches {:?}", cli.filters);
+    let mut summary = Summary::default();
+    queue.retain(|(test, needs)| {
+        let reason = cli.reason_to_skip(test, *needs);
+        reason.inspect(|reason| summary.skip(reason)).is_none()
+    });
+    queue.sort_by_key(|(_, needs)| (needs.alone, needs.rank));
+    run_all(&cli, queue, &mut summary)?;
+    summary.print(cli.note.as_deref());
+    Ok(ExitCode::from(u8::from(!summary.failed.is_empty())))
+}
+
+/// Starts each test in order, as soon as its share of the CPU is free.
+fn run_all(cli: &Cli, mut queue: Vec<(&Test, Needs)>, summary: &mut Summary) -> Result<()> {
+    let cores = match cli.cores {
+        Some(cores) => cores.get(),
+        None => u32::try_from(std::thread::available_parallelism()?.get().min(CORES_MAX))?,
+    };
+    let capacity = cores * CORE;
+    let share = |needs: &Needs| {
+        if needs.alone {
+            capacity
+        } else {
+            needs.cpu.clamp(1, capacity)
+        }
+    };
+    let (finished, outcomes) = mpsc::channel();
+    std::thread::scope(|scope| {
+        let mut free = capacity;
+        while !queue.is_empty() || free < capacity {
+            if let Some(next) = queue.iter().position(|(_, needs)| share(needs) <= free) {
+                let (test, needs) = queue.remove(next);
+                free -= share(&needs);
+                let finished = finished.clone();
+                scope.spawn(move || {
+                    // The receiver outlives the scope.
+                    let _ = finished.send((test, needs, test.run(needs.root, cli.timeout)));
+                });
+            } else {
+                let (test, needs, outcome) = outcomes.recv().expect("a sender is kept");
+                free += share(&needs);
+                let outcome = outcome.with_context(|| format!("cannot run {}", test.name))?;
+                summary.record(test, outcome, cli.verbose);
+            }
+        }
+        Ok(())
+    })
+}
+
+impl Cli {
+    fn reason_to_skip(&self, test: &Test, needs: Needs) -> Option<&'static str> {
+        if needs.kubernetes {
+            Some("needs Kubernetes; tests/cluster/run runs it")
+        } else if needs.measurement {
+            Some("a measurement; tests/README.md has its command")
+        } else if test.ignored && !self.all {
+            Some("slow, or needs further packages")
+        } else if needs.root && self.no_root {
+            Some("needs root")
+        } else {
+            None
+        }
+    }
+}
+
+impl Summary {
+    fn skip(&mut self, reason: &str) {
+        *self.skipped.entry(reason.to_owned()).or_default() += 1;
+    }
+
+    fn record(&mut self, test: &Test, outcome: Outcome, verbose: bool) {
+        let (elapsed, cpu) = (outcome.elapsed.as_secs_f32(), outcome.cpu.as_secs_f32());
+        let print =
+            |word: &str| println!("{word:7} {elapsed:5.1} s, CPU {cpu:5.1} s  {}", test.name);
+        match outcome.verdict {
+            Verdict::Passed => {
+                self.passed += 1;
+                if verbose || outcome.elapsed >= SLOW {
+                    print("ok");
+                }
+            }
+            Verdict::Skipped(reason) => {
+                self.skip(&reason);
+                print("skipped");
+            }
+            Verdict::Failed(output) => {
+                self.failed.push(test.name.clone());
+                print("FAILED");
+                println!("{output}\n");
+            }
+        }
+    }
+
+    fn print(&self, note: Option<&str>) {
+        println!();
+        for (reason, count) in &self.skipped {
+            println!("{count} skipped: {reason}");
+        }
+        for name in &self.failed {
+            println!("failed: {name}");
+        }
+        if let Some(note) = note {
+            println!("{note}");
+        }
+        let (passed, failed) = (self.passed, self.failed.len());
+        let skipped: usize = self.skipped.values().sum();
+        println!("{passed} passed, {failed} failed, {skipped} skipped");
+    }
+}

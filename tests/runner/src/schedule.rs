@@ -1,0 +1,86 @@
+//! Reads `tests/schedule.txt`, which says what each test needs. That file describes its format.
+
+use anyhow::{Context, Result, bail};
+
+/// One core, in the unit of [`Needs::cpu`].
+pub const CORE: u32 = 100;
+
+/// What a test needs, and when it starts.
+#[derive(Clone, Copy, Debug)]
+pub struct Needs {
+    /// Percent of a core.
+    pub cpu: u32,
+    /// Nothing else may run beside it.
+    pub alone: bool,
+    pub root: bool,
+    /// It only prints figures, so `--all` leaves it out.
+    pub measurement: bool,
+    /// `tests/cluster/run` runs it.
+    pub kubernetes: bool,
+    /// Tests with a lower rank start earlier.
+    pub rank: usize,
+}
+
+/// The rules of the schedule, in order.
+pub struct Schedule(Vec<(String, Needs)>);
+
+impl Schedule {
+    pub fn parse(text: &str) -> Result<Schedule> {
+        let mut rules = Vec::new();
+        for (rank, line) in text.lines().enumerate() {
+            let mut words = line
+                .split('#')
+                .next()
+                .unwrap_or_default()
+                .split_whitespace();
+            let Some(prefix) = words.next() else { continue };
+            let mut needs = Needs {
+                rank,
+                ..Needs::DEFAULT
+            };
+            for word in words {
+                match word {
+                    "alone" => needs.alone = true,
+                    "root" => needs.root = true,
+                    "measurement" => needs.measurement = true,
+                    "kubernetes" => needs.kubernetes = true,
+                    _ => {
+                        let percent = word.strip_suffix('%').and_then(|n| n.parse().ok());
+                        let line = rank + 1;
+                        needs.cpu =
+                            percent.with_context(|| format!("line {line}: unknown word {word}"))?;
+                    }
+                }
+            }
+            rules.push((prefix.to_owned(), needs));
+        }
+        Ok(Schedule(rules))
+    }
+
+    /// The needs of the first rule that matches.
+    pub fn needs(&self, test: &str) -> Needs {
+        let rule = self.0.iter().find(|(prefix, _)| test.starts_with(prefix));
+        rule.map_or(Needs::DEFAULT, |(_, needs)| *needs)
+    }
+
+    /// Fails if a rule applies to none of the tests with these needs, as after a test was renamed.
+    pub fn check_used(&self, used: &[Needs]) -> Result<()> {
+        for (prefix, rule) in &self.0 {
+            if !used.iter().any(|needs| needs.rank == rule.rank) {
+                bail!("the rule for {prefix} applies to no test: correct or remove it");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Needs {
+    const DEFAULT: Needs = Needs {
+        cpu: CORE,
+        alone: false,
+        root: false,
+        measurement: false,
+        kubernetes: false,
+        rank: usize::MAX,
+    };
+}
