@@ -20,6 +20,8 @@ fn pages() -> Vec<PathBuf> {
     let mut pages = vec![
         root().join("README.md"),
         root().join("ARCHITECTURE.md"),
+        root().join("CONTRIBUTING.md"),
+        root().join("SECURITY.md"),
         root().join("tests/README.md"),
     ];
     for directory in ["docs", "docs/reference"] {

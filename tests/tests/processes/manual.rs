@@ -42,11 +42,12 @@ fn run(lines: &str) -> String {
             std::env::var_os(SKIP).is_some(),
             "this test needs root; {SKIP}=1 leaves it out"
         );
+        eprintln!("skipped: needs root");
         return String::new();
     }
     let folder = tempfile::tempdir().unwrap();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let target = folder.path().join("target/release");
+    let target = folder.path().join("target/debug");
     fs::create_dir_all(&target).unwrap();
     fs::create_dir_all(folder.path().join("tests")).unwrap();
     for (program, name) in [
@@ -100,7 +101,7 @@ fn the_readme_runs_a_relay_and_sends_through_it() {
     };
     let retry = blocks("docs/queue-commands.md", "`retry`").concat();
     // As root, the server wants a user.
-    let send = logged_in(send).replace("smtp-sink", "smtp-sink -u nobody >/dev/null");
+    let send = send.replace("smtp-sink", "smtp-sink -u nobody >/dev/null");
     let log = run(&format!(
         "{} &\nuntil_it_answers postroad queue summary\n{send}\n{retry}\n\
          drained() {{ postroad queue summary | tee summary | grep '^0 messages'; }}\nuntil_it_answers drained\n",
@@ -149,13 +150,12 @@ fn an_application_with_a_password_sends_by_a_provider_that_takes_only_oauth() {
 
 #[test]
 fn a_cluster_of_processes_starts_as_the_manual_says() {
-    let service = blocks("docs/machines.md", "One machine").concat();
     let processes = blocks("docs/machines.md", "Three machines").concat();
     let processes = processes.replace(
         "\npostroad status",
         "\nuntil_it_answers postroad status\npostroad status",
     );
-    let log = run(&format!("{service}\n{processes}"));
+    let log = run(&processes);
     for node in ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"] {
         assert!(log.contains(node), "{log}");
     }
@@ -163,16 +163,19 @@ fn a_cluster_of_processes_starts_as_the_manual_says() {
 
 #[test]
 fn the_command_of_the_systemd_unit_starts_a_relay() {
-    let unit = first_block("docs/machines.md", "ini\n");
+    let service = blocks("docs/machines.md", "One machine").concat();
+    let unit = include_str!("../../../crates/postroad/debian/postroad.service");
     let start = unit
         .lines()
-        .find_map(|line| line.strip_prefix("ExecStart=/usr/local/bin/"))
+        .find_map(|line| line.strip_prefix("ExecStart=/usr/bin/"))
         .expect("the unit starts a program");
     // Only /etc is private to the test.
     let start = start.replace("/var/lib/postroad", "data");
-    assert!(start.contains("--data data "), "{start}");
+    assert!(start.ends_with("--data data"), "{start}");
+    let settings = include_str!("../../../crates/postroad/debian/default");
+    let settings = settings.replace("#POSTROAD_", "export POSTROAD_");
     run(&format!(
-        "cp -r tests/examples/relay/. /etc/postroad\n{start} &\n\
+        "cp -r tests/examples/relay/. /etc/postroad\n{service}\n({settings}\n{start}) &\n\
          until_it_answers postroad queue summary --data data\n\
          for port in 25 587; do until_it_answers swaks --server 127.0.0.1:$port --quit-after EHLO; done\n"
     ));
