@@ -135,9 +135,9 @@ fn run_all(cli: &Cli, mut queue: Vec<(&Test, Needs)>, summary: &mut Summary) -> 
 
 impl Cli {
     fn reason_to_skip(&self, test: &Test, needs: Needs) -> Option<&'static str> {
-        if needs.kubernetes {
+        if test.ignored && needs.kubernetes {
             Some("needs Kubernetes; tests/cluster/run runs it")
-        } else if needs.measurement {
+        } else if test.ignored && needs.measurement {
             Some("a measurement; tests/README.md has its command")
         } else if test.ignored && !self.all {
             Some("slow, or needs further packages")

@@ -14,9 +14,12 @@ fn stdout(command: &mut Command) -> String {
 
 #[test]
 fn the_version_names_the_commit() {
-    let head = stdout(Command::new("git").args(["rev-parse", "HEAD"]));
-    let expected = format!("postroad {} ({})\n", env!("CARGO_PKG_VERSION"), &head[..8]);
-    assert_eq!(stdout(&mut Place::new(0).command(&["--version"])), expected);
+    let text = stdout(&mut Place::new(0).command(&["--version"]));
+    let version = concat!("postroad ", env!("CARGO_PKG_VERSION"), " (");
+    let commit = text.strip_prefix(version).unwrap().strip_suffix(")\n");
+    // HEAD may have moved since the build.
+    let kind = stdout(Command::new("git").args(["cat-file", "-t", commit.unwrap()]));
+    assert_eq!(kind, "commit\n");
 }
 
 #[test]
