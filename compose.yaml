@@ -27,6 +27,11 @@ configs:
         domain: example.com
         inbound:
           targets: [{host: mailpit, port: 1025}]
+      ---
+      apiVersion: postroad.dev/v1alpha1
+      kind: EdgePool
+      metadata: {name: edge}
+      spec: {postmaster: postmaster@example.com}
 
 volumes:
   queue:

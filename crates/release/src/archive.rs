@@ -35,9 +35,14 @@ pub fn tar(files: &[File]) -> io::Result<Vec<u8>> {
     archive.into_inner()
 }
 
-/// The same, compressed with gzip.
+/// The same, compressed.
 pub fn tar_gz(files: &[File]) -> io::Result<Vec<u8>> {
-    let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
-    gzip.write_all(&tar(files)?)?;
-    gzip.finish()
+    gzip(&tar(files)?)
+}
+
+/// Compresses `content` in the gzip format, without a name or a time.
+pub fn gzip(content: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(content)?;
+    encoder.finish()
 }

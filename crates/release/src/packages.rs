@@ -28,6 +28,10 @@ pub fn common_files(program: &File) -> Result<Vec<File>> {
     output(postroad().arg("man-pages").arg(&man))
         .context("cannot generate the man pages: include this machine's architecture in --arch")?;
     let mut files = read_tree("man", &man)?;
+    // Debian's policy asks for compressed pages.
+    for page in &mut files {
+        *page = File::data(&format!("{}.gz", page.path), archive::gzip(&page.content)?);
+    }
     for (shell, name) in COMPLETIONS {
         let script = output(postroad().args(["completions", shell]))?;
         files.push(File::data(&format!("completions/{name}"), script));

@@ -42,7 +42,8 @@ fn subcommands_have_man_pages_that_all_users_can_read() {
     let directory = place.dir.path().join("man/man1");
     stdout(place.command(&["man-pages"]).arg(&directory));
     let page = directory.join("postroad-queue-list.1");
-    assert!(fs::read_to_string(&page).unwrap().contains(r"\-\-state"));
+    let text = fs::read_to_string(&page).unwrap();
+    assert!(text.contains(r"\-\-state") && text.contains("POSTROAD_DATA"));
     let mode = fs::metadata(page).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644);
 }
