@@ -45,7 +45,7 @@ fn start_all(dir: &Path, namespace: &Namespace, roles: &[&[&str]]) -> Result<Vec
     roles.iter().enumerate().map(one).collect()
 }
 
-/// Always the profile `dist`: any other would raise the floor.
+/// Builds the baseline relay with the `dist` profile; a slower build would flatter Postroad.
 fn build() -> Result<PathBuf> {
     let built = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .current_dir(env!("CARGO_MANIFEST_DIR"))

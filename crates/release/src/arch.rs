@@ -46,7 +46,7 @@ impl Arch {
         format!("CARGO_TARGET_{target}_{setting}")
     }
 
-    /// A program of GCC or binutils for this architecture, such as `aarch64-linux-gnu-strip`.
+    /// The GCC or binutils command for this architecture, such as `aarch64-linux-gnu-strip`.
     pub fn tool(self, name: &str) -> Command {
         if self.is_host() {
             Command::new(name)

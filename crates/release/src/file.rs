@@ -26,13 +26,13 @@ impl File {
         }
     }
 
-    /// A copy of the file `from`, which is not executable.
+    /// Reads `from` as a non-executable file.
     pub fn read(path: &str, from: &Path) -> Result<File> {
         let content = fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
         Ok(File::data(path, content))
     }
 
-    /// An executable copy of the file `from`.
+    /// Reads `from` as an executable file.
     pub fn program(path: &str, from: &Path) -> Result<File> {
         Ok(File {
             executable: true,

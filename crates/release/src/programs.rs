@@ -14,7 +14,7 @@ use crate::workspace::{cargo, output, rustc};
 pub const PROGRAMS: [(&str, &str); 2] =
     [("postroad", "postroad"), ("postroad-operator", "operator")];
 
-/// Fails with the remedy if a compiler for `arch` is missing.
+/// Checks that the Rust target and the C compiler for `arch` are installed.
 pub fn check_toolchain(arch: Arch) -> Result<()> {
     let target = arch.target();
     let sysroot = rustc("--print=sysroot")?;

@@ -22,7 +22,7 @@ mod test;
 use schedule::{CORE, Needs, Schedule};
 use test::{Outcome, Test, Verdict};
 
-/// Cores that are used by default at most. Beyond that, tests would mostly wait for the disk.
+/// Upper limit of the default for `--cores`, so that a large machine does not overload its disk.
 const CORES_MAX: usize = 8;
 /// Passing tests that take less are printed only with `--verbose`.
 const SLOW: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ pub struct Needs {
     /// Nothing else may run beside it.
     pub alone: bool,
     pub root: bool,
-    /// It only prints figures, so `--all` leaves it out.
+    /// The test is a benchmark, so `--all` skips it.
     pub measurement: bool,
     /// `tests/cluster/run` runs it.
     pub kubernetes: bool,
