@@ -102,6 +102,11 @@ fn the_readme_runs_a_relay_and_sends_through_it() {
     let retry = blocks("docs/queue-commands.md", "`retry`").concat();
     // As root, the server wants a user.
     let send = send.replace("smtp-sink", "smtp-sink -u nobody >/dev/null");
+    // A delivery that starts before the server listens is retried only after a minute.
+    let send = send.replace(
+        "\npostroad send",
+        "\nuntil_it_answers swaks --server 127.0.0.1:2526 --quit-after EHLO\npostroad send",
+    );
     let log = run(&format!(
         "{} &\nuntil_it_answers postroad queue summary\n{send}\n{retry}\n\
          drained() {{ postroad queue summary | tee summary | grep '^0 messages'; }}\nuntil_it_answers drained\n",
