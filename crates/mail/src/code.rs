@@ -145,6 +145,10 @@ table! {
     relay_denied = 550 (5, 7, 1) "relaying denied",
         "No RelayDomain takes mail to the recipient's domain, and none permits this client to send as the sender's domain.",
         "Declare the domain with `inbound`, or the client's network in `outbound.networks`: [configuration](../configuration.md). The edge's log names client and sender.";
+    /// A local part with `%`, `!` or `@`, which a server behind us could take for another address.
+    routed_recipient = 550 (5, 7, 1) "relaying denied: the local part names another destination",
+        "The recipient has `%`, `!` or `@` in its local part, and the client may not send for the tenant of that domain. The domain's mail server could forward such mail to anybody.",
+        "Send to the final address. The tenant's own clients may use such addresses.";
     /// A network would permit the client, if it were stated where clients' addresses come from.
     client_address_missing = 550 (5, 7, 1) "relaying denied: networks permit nobody until EdgePool.spec.clientAddress is stated",
         "`clientAddress` of the EdgePool is not set, so `networks` permit no client.",

@@ -5,7 +5,7 @@
 //! | connect | [`connect`] | may the client talk to us, and may it relay without a login? |
 //! | AUTH | [`offer`], [`bearer()`], [`login`] | may clients log in here; whose token is it; may this account, now that it is known? |
 //! | MAIL | [`sender`] | may it send as this address? |
-//! | RCPT | [`feedback()`], [`recipient`], [`exists`] | is mail to this address taken, and who answers for it? |
+//! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`exists`] | is mail to this address taken, and who answers for it? |
 //! | end of content | [`content`], [`authentication()`], [`priority`] | may it write in the name of these authors; is it refused for failing DMARC; may its message go before others? |
 //!
 //! All of them have one shape: `fn(&Catalog, &Client, what came) -> Verdict<T>`, and leave out what they do not need. [`Client`] is all
@@ -43,7 +43,7 @@ pub use failed_logins::FailedLogins;
 pub use feedback::feedback;
 pub use hourly::{HourlyLimits, Quota, quota};
 pub use recent::Recent;
-pub use relay::{Recipient, exists, recipient};
+pub use relay::{Recipient, exists, may_relay, recipient, routing};
 pub use verdict::{Admission, Refusal, Verdict};
 
 /// What is known of who is at the other end of a session.

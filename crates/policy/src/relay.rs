@@ -99,6 +99,23 @@ fn owner<'a>(
     }))
 }
 
+/// Whether the client may send from this domain, or with the null sender, to anybody.
+pub fn may_relay(catalog: &Catalog, client: &Client, sender: Option<&str>) -> bool {
+    owner(catalog, client, sender).is_ok_and(|owner| owner.is_some())
+}
+
+/// Refuses `bob%else.example@ours`, `else.example!bob@ours` and `"bob@else.example"@ours`, unless
+/// the mail is the tenant's own. The domain's mail server may trust us and forward it to anybody.
+///
+/// # Errors
+/// 550 5.7.1.
+pub fn routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
+    if admission.principal.is_none() && recipient.local().contains(['%', '!', '@']) {
+        return Err(Refusal::of(Reply::routed_recipient()));
+    }
+    Ok(())
+}
+
 /// Refuses an address that its domain, which is ours, does not have; gives the servers that know, where they are to be asked.
 ///
 /// # Errors

@@ -136,10 +136,15 @@ impl Conversation {
             admitted: first.filter(|_| !self.node.appender.knows_parts()),
         };
         let (catalog, client) = (self.catalog()?, self.client());
-        policy::recipient(&catalog, &client, question).map_err(|refusal| {
+        let admission = policy::recipient(&catalog, &client, question).map_err(|refusal| {
             let source = self.node.address_source();
             self.who.explain(source, &catalog, question.sender, refusal)
-        })
+        })?;
+        // The administrator chose the postmaster's address.
+        if !postmaster {
+            policy::routing(taker, &admission)?;
+        }
+        Ok(admission)
     }
 
     /// Refuses an address of ours that does not exist.

@@ -14,6 +14,7 @@ mod spf;
 mod spf_cases;
 mod starting;
 mod submission;
+mod tenants;
 mod tls;
 mod verification;
 mod world;

@@ -1,0 +1,43 @@
+//! What a stranger or one tenant's client cannot do to another tenant.
+
+use crate::world::border::{Border, CONTENT, STRANGER, SUBMITTER, VERSIONS, declared};
+use crate::world::catalog;
+
+/// Declares further RelayDomains, each as its namespace and its spec.
+fn declare(border: &Border, domains: &[(&str, &str)]) {
+    let mut text = declared("");
+    for (n, (namespace, spec)) in domains.iter().enumerate() {
+        text += &format!(
+            "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
+             metadata: {{name: more{n}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
+        );
+    }
+    border.world.catalog.send_replace(catalog(&text));
+}
+
+#[tokio::test]
+async fn only_the_tenants_own_clients_may_route_through_its_domain() {
+    const OWN: &str = "10.1.1.1";
+    let border = Border::new("").await;
+    let own = "domain: own.example, outbound: {networks: [10.0.0.0/8]}";
+    declare(&border, &[("other", own)]);
+    for (address, sender, routed_reply) in [
+        (STRANGER, "a@far.example", "550 5.7.1 "),
+        (STRANGER, "", "550 5.7.1 "),
+        (SUBMITTER, "a@client.example", "550 5.7.1 "),
+        (OWN, "a@far.example", "550 5.7.1 "),
+        (OWN, "a@own.example", "250 "),
+    ] {
+        let mut client = border.client(address).await;
+        client.ask(&format!("MAIL FROM:<{sender}>")).await;
+        for local in ["b%x.example", "x.example!b", "\"b@x.example\"", "\"b\\%x\""] {
+            let reply = client.ask(&format!("RCPT TO:<{local}@off.example>")).await;
+            assert!(
+                reply.starts_with(routed_reply),
+                "{address} {local}: {reply}"
+            );
+        }
+        let plain = client.ask("RCPT TO:<b+news=x@off.example>").await;
+        assert!(plain.starts_with("250 "), "{plain}");
+    }
+}
