@@ -338,6 +338,9 @@ impl Incoming {
     pub(crate) fn fail(&mut self, reply: Reply, why: &'static str) {
         self.failed = Some((reply, why));
         self.inspection = None;
+        if matches!(self.header, Header::Collecting(..)) {
+            self.header = Header::AsItIs;
+        }
         self.gathered = BytesMut::new();
         self.share = self.appender.memory.share();
     }

@@ -1,4 +1,4 @@
-//! Content that stays at the edge until more of it has come: a header block that is inspected, or a whole message for milters.
+//! Content that stays at the edge until more of it has come: a header block that is inspected or repaired, or a whole message for milters.
 //!
 //! Content that streams gives its memory back before it waits for more. Held content cannot, so messages that are each half there could
 //! wait for each other for ever. Two rules prevent that:
@@ -15,6 +15,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::append_core::CHUNK_BYTES_MAX;
 use crate::memory::{GRAIN, Memory, Share};
+
+/// Bytes of an unfinished header block that a session keeps without counting them, like its read buffer. Most blocks have under 10 KiB.
+pub(crate) const HEADER_BYTES_FREE: usize = 16 << 10;
 
 /// How long a message waits for memory before it is deferred. A client waits three minutes for us to read on (RFC 5321 section 4.5.3.2.5).
 const WAIT_MAX: Duration = Duration::from_secs(150);
@@ -38,6 +41,8 @@ pub(crate) struct Held {
     pub content: Vec<u8>,
     of: Holdable,
     cover: Cover,
+    /// Bytes that were last asked for. They may be kept outside of `content`.
+    covered: usize,
     /// When its growth was last looked at, and its octets then.
     looked: (Instant, usize),
 }
@@ -64,6 +69,7 @@ impl Holdable {
             content: Vec::new(),
             of: self.clone(),
             cover: Cover::Counted(None, self.memory.share()),
+            covered: 0,
             looked: (Instant::now(), 0),
         }
     }
@@ -72,6 +78,7 @@ impl Holdable {
 impl Held {
     /// Counts so many octets as held, and waits for memory if it must; false: none came in time.
     pub async fn cover(&mut self, octets: usize) -> bool {
+        self.covered = octets;
         let Cover::Counted(permits, share) = &mut self.cover else {
             return true;
         };
@@ -85,7 +92,7 @@ impl Held {
             Err(_) => {
                 let came = Box::pin(self.of.wait(missing)).await;
                 // The wait was not the client's fault.
-                self.looked = (Instant::now(), self.content.len());
+                self.looked = (Instant::now(), octets);
                 match came {
                     Came::Memory(more) => more,
                     Came::Overdraft(_right) => {
@@ -113,7 +120,7 @@ impl Held {
 
     /// Looks at its growth. True: it keeps memory from others and hardly grows, so it should be given up.
     pub fn is_in_the_way(&mut self, now: Instant) -> bool {
-        let octets = self.content.len();
+        let octets = self.content.len().max(self.covered);
         let (_, before) = std::mem::replace(&mut self.looked, (now, octets));
         let is_slow = octets.saturating_sub(before) < GROWTH_BYTES_MIN;
         is_slow && octets > 0 && self.of.free.available_permits() == 0

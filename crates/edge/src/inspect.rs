@@ -10,10 +10,8 @@ use verify::Verification;
 
 use crate::append::{Incoming, unix_millis};
 use crate::forged;
-use crate::held::Held;
-
-/// Octets of an unfinished header block that a session keeps without counting them, like its read buffer. Most blocks have under 10 KiB.
-const HEADER_BYTES_FREE: usize = 16 << 10;
+use crate::held::{HEADER_BYTES_FREE, Held};
+use crate::submitted::Header;
 
 /// What is done with a message beyond queueing it.
 pub(crate) struct Plan {
@@ -125,12 +123,18 @@ impl Incoming {
 
     /// What is held of it at present.
     pub(crate) fn held(&self) -> Option<&Held> {
-        self.inspection.as_ref()?.held.as_ref()
+        match &self.header {
+            Header::Collecting(_, Some(held)) => Some(held),
+            _ => self.inspection.as_ref()?.held.as_ref(),
+        }
     }
 
     /// Defers the message if what is held of it is in the way of others.
     pub(crate) fn make_way(&mut self, now: Instant) {
-        let held = self.inspection.as_mut().and_then(|it| it.held.as_mut());
+        let held = match &mut self.header {
+            Header::Collecting(_, Some(held)) => Some(&mut **held),
+            _ => self.inspection.as_mut().and_then(|it| it.held.as_mut()),
+        };
         if held.is_some_and(|held| held.is_in_the_way(now)) {
             self.fail(Reply::no_memory(), "memory");
         }

@@ -5,14 +5,15 @@ use mail::submission::{Missing, Submission, SubmittedHeader};
 use mail::{Envelope, Mailbox, ReversePath, Ulid, author};
 
 use crate::append::Incoming;
+use crate::held::{HEADER_BYTES_FREE, Held};
 
 /// What is done about a message's header.
 #[derive(Debug)]
 pub(crate) enum Header {
     /// It goes on as it comes.
     AsItIs,
-    /// It is being collected.
-    Collecting(Box<SubmittedHeader>),
+    /// It is being collected. A long one counts against the node's memory.
+    Collecting(Box<SubmittedHeader>, Option<Box<Held>>),
     /// It went on, says this, and names these authors.
     Repaired(HeaderSummary, Vec<Option<Mailbox>>),
 }
@@ -27,29 +28,37 @@ impl Header {
         let domain = sender.map(|sender| sender.destination());
         let domain = domain.as_ref().map_or(host, |domain| domain.as_str());
         let id = Ulid::from_parts(unix_millis, rand::random());
-        Header::Collecting(Box::new(SubmittedHeader::new(Missing {
+        let header = SubmittedHeader::new(Missing {
             from: sender.map(|sender| format!("<{sender}>")),
             date: mail::time::date(unix_millis),
             message_id: format!("<{id}@{domain}>"),
-        })))
+        });
+        Header::Collecting(Box::new(header), None)
     }
 }
 
 impl Incoming {
     /// Takes content.
     pub async fn push(&mut self, content: &[u8]) {
-        let Header::Collecting(header) = &mut self.header else {
+        let Header::Collecting(header, held) = &mut self.header else {
             return self.pass(content).await;
         };
         if let Some(submission) = header.push(content) {
-            self.go_on(submission).await;
+            return self.go_on(submission).await;
+        }
+        if header.bytes() > HEADER_BYTES_FREE {
+            let held = held.get_or_insert_with(|| Box::new(self.appender.holdable.hold()));
+            if !held.cover(header.bytes()).await {
+                self.fail(Reply::no_memory(), "memory");
+            }
         }
     }
 
     /// All content came: corrects what was read of its header, and gives its authors (see [`author::of_header`]) if it may be repaired.
     pub async fn end_header(&mut self, summary: &mut HeaderSummary) -> Vec<Option<Mailbox>> {
         let mut header = std::mem::replace(&mut self.header, Header::AsItIs);
-        if let Header::Collecting(open) = header {
+        if let Header::Collecting(open, held) = header {
+            drop(held);
             self.go_on(open.finish()).await;
             header = std::mem::replace(&mut self.header, Header::AsItIs);
         }
@@ -63,6 +72,7 @@ impl Incoming {
     async fn go_on(&mut self, submission: Submission) {
         let block = submission.content.get(..submission.header.size);
         let authors = author::of_header(block.unwrap_or_default());
+        // This releases the header's memory before the next step may wait for some.
         self.header = Header::Repaired(submission.header, authors);
         self.pass(&submission.content).await;
     }

@@ -259,7 +259,7 @@ table! {
         "The sender asks the list to remove the address, or logs in. Mail to `postmaster` is still taken: [filters](../filters.md#block-lists).";
     /// The edge has no room to hold a message for its milters (RFC 3463 3.4).
     no_memory = 452 (4, 3, 1) "no memory for this message now, try again later",
-        "The message has to be held in memory, for a milter, and the node holds as much as it may: the message waited too long for room, or came slowly while others waited.",
+        "The message has to be held in memory, for a milter or for its long header, and the node holds as much as it may: the message waited too long for room, or came slowly while others waited.",
         "Clients try again. If it recurs, look for a slow milter or add edge nodes: [filters](../filters.md#memory).";
     /// A message is to be held, and the queue cannot store it so.
     cannot_hold = 451 (4, 3, 0) "the message cannot be put on hold now, try again later",

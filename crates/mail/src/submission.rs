@@ -51,8 +51,6 @@ pub struct SubmittedHeader {
     end: usize,
     /// Octets in which no further line end stands.
     searched: usize,
-    /// Fields with their names in lower case, where each begins.
-    fields: Vec<(String, usize)>,
 }
 
 /// A header block in order.
@@ -72,7 +70,6 @@ impl SubmittedHeader {
             buffer: Vec::new(),
             end: 0,
             searched: 0,
-            fields: Vec::new(),
         }
     }
 
@@ -83,22 +80,16 @@ impl SubmittedHeader {
             let next = self.searched + length + 1;
             self.searched = next;
             let line = self.buffer[self.end..next].trim_ascii_end();
-            let folded = matches!(self.buffer[self.end], b' ' | b'\t') && !self.fields.is_empty();
+            let folded = matches!(self.buffer[self.end], b' ' | b'\t') && self.end > 0;
             if line.is_empty() && !folded {
                 return Some(self.compose(next));
             }
             let mbox = self.end == 0 && is_mbox_line(line);
             // `HeaderScanner` looks no further for a name, and both must see the same end of the block.
             let begin = &line[..line.len().min(FIELD_BYTES_MAX)];
-            match field_name(begin).filter(|_| !folded && !mbox) {
-                Some(name) => {
-                    let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-                    self.fields.push((name, self.end));
-                }
-                None if folded => {}
-                None if mbox => self.fields.push((String::new(), 0)),
+            if !folded && !mbox && field_name(begin).is_none() {
                 // A text without an empty line before it.
-                None => return Some(self.compose(self.end)),
+                return Some(self.compose(self.end));
             }
             self.end = next;
         }
@@ -112,12 +103,38 @@ impl SubmittedHeader {
         self.compose(self.end)
     }
 
+    /// Bytes that are held so far.
+    pub fn bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// The name of each field in lower case, and where it begins. A line of an mbox file has no name.
+    ///
+    /// Not kept while the header arrives: for short fields the list is many times their size.
+    fn field_starts(&self) -> Vec<(String, usize)> {
+        let (mut starts, mut at) = (Vec::new(), 0);
+        for line in self.buffer[..self.end].split_inclusive(|byte| *byte == b'\n') {
+            if at == 0 && is_mbox_line(line.trim_ascii_end()) {
+                starts.push((String::new(), 0));
+            } else if !matches!(line[0], b' ' | b'\t') {
+                let name = String::from_utf8_lossy(field_name(line).unwrap_or_default());
+                starts.push((name.to_ascii_lowercase(), at));
+            }
+            at += line.len();
+        }
+        starts
+    }
+
     /// `text`: where the text begins.
-    fn compose(&mut self, text: usize) -> Submission {
-        let text = self.begin_of_text().unwrap_or(text);
-        let ends = self.fields.iter().skip(1).map(|(_, at)| *at);
+    fn compose(&mut self, mut text: usize) -> Submission {
+        let mut starts = self.field_starts();
+        if let Some(first) = begin_of_text(&starts) {
+            text = first;
+            starts.clear();
+        }
+        let ends = starts.iter().skip(1).map(|(_, at)| *at);
         let ends = ends.chain([self.end]);
-        let fields = self.fields.iter().zip(ends);
+        let fields = starts.iter().zip(ends);
         let mut fields: Vec<(&str, &[u8])> = fields
             .map(|((name, from), to)| (&**name, &self.buffer[*from..to]))
             .collect();
@@ -154,17 +171,13 @@ impl SubmittedHeader {
             header: scanner.finish(),
         }
     }
+}
 
-    /// `ERROR: the disk is full` looks like a field. Where none is one of mail, all of them are text, which nobody would see in a header.
-    fn begin_of_text(&mut self) -> Option<usize> {
-        let mut lines = self.fields.iter().filter(|(name, _)| !name.is_empty());
-        let (_, first) = *lines.clone().next()?;
-        if lines.any(|(name, _)| is_of_mail(name)) {
-            return None;
-        }
-        self.fields.clear();
-        Some(first)
-    }
+/// `ERROR: the disk is full` looks like a field. Where none is one of mail, all of them are text, which nobody would see in a header.
+fn begin_of_text(starts: &[(String, usize)]) -> Option<usize> {
+    let mut lines = starts.iter().filter(|(name, _)| !name.is_empty());
+    let (_, first) = *lines.clone().next()?;
+    (!lines.any(|(name, _)| is_of_mail(name))).then_some(first)
 }
 
 /// The field is a signature over those of this name, be it over their absence.

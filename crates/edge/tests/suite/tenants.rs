@@ -1,5 +1,7 @@
 //! What a stranger or one tenant's client cannot do to another tenant.
 
+use std::time::Duration;
+
 use crate::world::border::{Border, CONTENT, STRANGER, SUBMITTER, VERSIONS, declared};
 use crate::world::catalog;
 
@@ -40,4 +42,28 @@ async fn only_the_tenants_own_clients_may_route_through_its_domain() {
         let plain = client.ask("RCPT TO:<b+news=x@off.example>").await;
         assert!(plain.starts_with("250 "), "{plain}");
     }
+}
+
+#[tokio::test]
+async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
+    // The smallest memory, of which 1 MiB may be held: four of these headers, and one beyond it.
+    let adjust = |config: &mut edge::Config| {
+        config.body_bytes = 0;
+        config.chunk_after = Duration::from_millis(200);
+    };
+    let border = Border::with(VERSIONS[0], "", adjust).await;
+    let header = format!("From: a@client.example\r\n{}", "X: y\r\n".repeat(42_000));
+    let mut stalled = Vec::new();
+    for _ in 0..8 {
+        let mut client = border.client(SUBMITTER).await;
+        client.begin("a@client.example", &["b@else.example"]).await;
+        client.send(header.as_bytes()).await;
+        stalled.push(client);
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let ends = stalled.iter_mut().map(|client| client.ask("\r\nx\r\n."));
+    let replies = futures::future::join_all(ends).await;
+    let count = |code| replies.iter().filter(|one| one.starts_with(code)).count();
+    assert!(count("452 4.3.1") > 0, "{replies:?}");
+    assert_eq!(count("452 4.3.1") + count("250 "), 8, "{replies:?}");
 }
