@@ -227,6 +227,11 @@ impl Incoming {
         }
     }
 
+    /// It will be refused, whatever else is decided.
+    pub fn has_failed(&self) -> bool {
+        self.failed.is_some()
+    }
+
     /// All its items begin held. Needs [`Incoming::knows_parts`].
     pub fn hold(&mut self, reason: &str) {
         let reason: Arc<str> = reason.into();

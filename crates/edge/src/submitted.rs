@@ -1,8 +1,9 @@
 //! Mail of clients that may relay: its header is put in order on the way in (RFC 6409 section 8).
 
+use mail::author::{AuthorError, Authors};
 use mail::header::HeaderSummary;
 use mail::submission::{Missing, Submission, SubmittedHeader};
-use mail::{Envelope, Mailbox, ReversePath, Ulid, author};
+use mail::{Envelope, Reply, ReversePath, Ulid};
 
 use crate::append::Incoming;
 use crate::held::{HEADER_BYTES_FREE, Held};
@@ -15,7 +16,7 @@ pub(crate) enum Header {
     /// It is being collected. A long one counts against the node's memory.
     Collecting(Box<SubmittedHeader>, Option<Box<Held>>),
     /// It went on, says this, and names these authors.
-    Repaired(HeaderSummary, Vec<Option<Mailbox>>),
+    Repaired(HeaderSummary, Result<Authors, AuthorError>),
 }
 
 impl Header {
@@ -54,8 +55,11 @@ impl Incoming {
         }
     }
 
-    /// All content came: corrects what was read of its header, and gives its authors (see [`author::of_header`]) if it may be repaired.
-    pub async fn end_header(&mut self, summary: &mut HeaderSummary) -> Vec<Option<Mailbox>> {
+    /// All content came: corrects what was read of its header, and gives its authors. Only a submitted header is read for them.
+    pub async fn end_header(
+        &mut self,
+        summary: &mut HeaderSummary,
+    ) -> Result<Authors, AuthorError> {
         let mut header = std::mem::replace(&mut self.header, Header::AsItIs);
         if let Header::Collecting(open, held) = header {
             drop(held);
@@ -63,7 +67,7 @@ impl Incoming {
             header = std::mem::replace(&mut self.header, Header::AsItIs);
         }
         let Header::Repaired(read, authors) = header else {
-            return Vec::new();
+            return Err(AuthorError::Missing);
         };
         *summary = read;
         authors
@@ -71,7 +75,7 @@ impl Incoming {
 
     async fn go_on(&mut self, submission: Submission) {
         let block = submission.content.get(..submission.header.size);
-        let authors = author::of_header(block.unwrap_or_default());
+        let authors = Authors::of_header(block.unwrap_or_default());
         // This releases the header's memory before the next step may wait for some.
         self.header = Header::Repaired(submission.header, authors);
         self.pass(&submission.content).await;

@@ -1,5 +1,9 @@
 //! The authors of a message: the addresses in From and Sender, in every form in which people write them.
 
+mod claimed;
+
+pub use claimed::{AUTHORS_MAX, AuthorError, Authors};
+
 use crate::header::field_name;
 use crate::{Domain, Mailbox};
 
@@ -334,6 +338,7 @@ mod tests {
             let start = std::time::Instant::now();
             found(&value);
             of_header(format!("From: {value}").as_bytes());
+            let _ = Authors::of_header(format!("From: {value}").as_bytes());
             let took = start.elapsed();
             assert!(took < std::time::Duration::from_secs(2), "{sign}: {took:?}");
         }
@@ -344,6 +349,12 @@ mod tests {
         fn no_text_is_too_strange(value in "[a@<>()\"\\\\,:;. \u{fc}]{0,60}") {
             found(&value);
             of_header(format!("From: {value}").as_bytes());
+            // What the strict reader accepts, the signer attributes to the same domains.
+            if let Ok(authors) = Authors::of_header(format!("From: {value}").as_bytes()) {
+                for domain in found(&value).into_iter().flatten() {
+                    prop_assert!(authors.all().any(|one| one.destination().as_str() == domain));
+                }
+            }
         }
     }
 }

@@ -219,7 +219,7 @@ table! {
         "Let the program send from an address of the account, or add the address or its domain to `senders` of the SubmissionAccount.";
     /// The same of an author in From, after the content.
     author_not_owned = 550 (5, 7, 1) "this login may not send mail whose From is this address",
-        "The From field names an address that the account may not send from.",
+        "The From or Sender field names an address that the account may not send from, or [is ambiguous](../submission.md#the-author-of-an-accounts-mail).",
         "Let the program write an address of the account into From, or add the address or its domain to `senders` of the SubmissionAccount.";
     /// The account is another one than at the login (RFC 5321 3.8).
     account_changed = 421 (4, 7, 0) "this account has changed, connect and log in again",

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mail::author::{AuthorError, Authors};
 use mail::{Mailbox, Reply, ReversePath};
 use resource::{Account, AuthUse, Catalog};
 
@@ -114,24 +115,16 @@ pub(crate) fn owns_sender(catalog: &Catalog, client: &Client, sender: &ReversePa
 pub(crate) fn owns_authors(
     catalog: &Catalog,
     client: &Client,
-    authors: &[Option<Mailbox>],
+    authors: Result<&Authors, &AuthorError>,
 ) -> Verdict {
     let Some(account) = at_present(catalog, client)? else {
         return Ok(());
     };
-    let refusal = |why: &str| Refusal::to_known(Reply::author_not_owned(), why);
-    if authors.is_empty() {
-        return Err(refusal(
-            "the message has no From field; write one with an address of the account",
-        ));
-    }
-    for author in authors {
-        let author = author.as_ref().ok_or_else(|| {
-            refusal("the From field has no valid address; write one of the account there")
-        })?;
-        owns(account, author, Reply::author_not_owned())?;
-    }
-    Ok(())
+    let authors =
+        authors.map_err(|error| Refusal::to_known(Reply::author_not_owned(), error.to_string()))?;
+    authors
+        .all()
+        .try_for_each(|author| owns(account, author, Reply::author_not_owned()))
 }
 
 fn owns(account: &Account, address: &Mailbox, reply: Reply) -> Verdict {

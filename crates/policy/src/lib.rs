@@ -20,7 +20,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use mail::{Mailbox, Reply, ReversePath};
+use mail::author::{AuthorError, Authors};
+use mail::{Reply, ReversePath};
 use resource::{Account, Catalog, ListenerSettings};
 
 mod account;
@@ -87,11 +88,15 @@ pub fn sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdi
     account::owns_sender(catalog, client, sender)
 }
 
-/// All content came. `authors`: see [`mail::author::of_header`].
+/// All content came.
 ///
 /// # Errors
 /// 550 5.7.1 for an author who is none of the account's.
-pub fn content(catalog: &Catalog, client: &Client, authors: &[Option<Mailbox>]) -> Verdict {
+pub fn content(
+    catalog: &Catalog,
+    client: &Client,
+    authors: Result<&Authors, &AuthorError>,
+) -> Verdict {
     account::owns_authors(catalog, client, authors)
 }
 

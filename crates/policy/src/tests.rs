@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mail::Destination;
+use mail::{Destination, Mailbox};
 use resource::{AuthUse, TlsMode};
 use sasl::Verifier;
 

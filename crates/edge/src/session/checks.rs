@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use mail::author::{AuthorError, Authors};
 use mail::{Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::{Disposition, Modes, Verdict};
 use resource::Catalog;
@@ -75,6 +76,23 @@ impl Conversation {
             None => verifier.begin_without_address(helo, sender),
         };
         self.transaction.verification = Some(Box::new(verification));
+    }
+
+    /// The final dot: all that depends on the authors of a submitted message.
+    pub(super) fn check_authors(
+        &self,
+        authors: Result<&Authors, &AuthorError>,
+        transaction: &mut Transaction,
+        incoming: &mut Incoming,
+    ) -> Result<(), Stopped> {
+        // Its header may not have been read, and it has a reply already.
+        if incoming.has_failed() {
+            return Ok(());
+        }
+        let refused = |why| move |refusal: policy::Refusal| Stopped::Refused(refusal.reply(), why);
+        let (catalog, client) = (self.catalog().map_err(refused("author"))?, self.client());
+        policy::content(&catalog, &client, authors).map_err(refused("author"))?;
+        Ok(())
     }
 
     /// Content is next: what is to be done with it. `None`: nothing, as for most mail of submitters.

@@ -239,9 +239,7 @@ impl Conversation {
                 .increment(1);
         };
         let authors = incoming.end_header(&mut commit.header).await;
-        let catalog = self.catalog();
-        let verdict = catalog.and_then(|all| policy::content(&all, &self.client(), &authors));
-        let mut checked = verdict.map_err(|refusal| Stopped::Refused(refusal.reply(), "author"));
+        let mut checked = self.check_authors(authors.as_ref(), &mut transaction, &mut incoming);
         let mut findings = Findings::default();
         if checked.is_ok()
             && let Some(inspection) = incoming.end_inspection()

@@ -1,7 +1,5 @@
 //! What an account may do.
 
-use mail::author;
-
 use super::*;
 
 #[test]
@@ -37,22 +35,27 @@ fn authors_are_the_accounts_too_whatever_the_envelope_says() {
     let catalog = with_account("secret", "");
     let client = logged_in(&catalog);
     let answer = |client: &Client, header: &str| {
-        let authors = author::of_header(header.as_bytes());
-        said(content(&catalog, client, &authors))
+        let authors = Authors::of_header(header.as_bytes());
+        said(content(&catalog, client, authors.as_ref()))
     };
     assert_eq!(answer(&client, "From: Ann <ann@shop.example>\r\n"), "yes");
     for foreign in [
         "From: ceo@bank.example\r\n",
         "From: ann@shop.example, ceo@bank.example\r\n",
         "From: ann@shop.example\r\nFrom: ceo@bank.example\r\n",
-        "From: <ceo@bank.example> <ann@shop.example>\r\n",
+        "From: ceo@bank.example <ann@shop.example>\r\n",
+        "From: ann@shop.example\r\nSender: ceo@bank.example\r\n",
     ] {
         let said = answer(&client, foreign);
         let text =
             "550 5.7.1 account ann@team-a of team-a may not send as ceo@bank.example, but as ";
         assert!(said.starts_with(text), "{foreign}: {said}");
     }
-    for none in ["From: Ann\r\n", "Subject: x\r\n"] {
+    for none in [
+        "From: Ann\r\n",
+        "From: <ceo@bank.example> <ann@shop.example>\r\n",
+        "Subject: x\r\n",
+    ] {
         assert!(answer(&client, none).starts_with("550 5.7.1 the "));
     }
     // Nobody asks who did not log in.

@@ -1,0 +1,339 @@
+//! The addresses that a submitted message claims as its origin.
+//!
+//! Mail readers disagree about malformed fields, so the address that we check may not be the one
+//! that they show. Only fields that every reader reads alike are accepted here.
+
+use super::{closed, has_encoded_word};
+use crate::Mailbox;
+use crate::header::field_name;
+
+/// Distinct addresses in From and Sender. Real mail has one or two, and each is kept in memory
+/// until the message ends.
+pub const AUTHORS_MAX: usize = 64;
+
+/// The addresses in the From and Sender fields of a header block, each once.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Authors {
+    /// Of all From fields. There is at least one.
+    pub from: Vec<Mailbox>,
+    /// Of all Sender fields. Outlook shows them in front of the author.
+    pub sender: Vec<Mailbox>,
+}
+
+/// Why the authors of a message cannot be determined. The texts are for the SMTP client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AuthorError {
+    /// There is no From field.
+    #[error("the message has no From field; write one with an address of the account")]
+    Missing,
+    /// The named field has no address, an invalid one, or one that readers may read differently.
+    #[error(
+        "the {0} field has no valid address or is ambiguous; write it as \"Name\" <user@domain>, with the name in quotes"
+    )]
+    Malformed(&'static str),
+    /// More than [`AUTHORS_MAX`].
+    #[error("the From and Sender fields name more than {AUTHORS_MAX} addresses")]
+    TooMany,
+}
+
+impl Authors {
+    /// Reads a header block.
+    ///
+    /// # Errors
+    /// See [`AuthorError`].
+    pub fn of_header(block: &[u8]) -> Result<Authors, AuthorError> {
+        let mut authors = Authors::default();
+        for field in fields(block) {
+            let name = field_name(field).unwrap_or_default();
+            let value = field.splitn(2, |byte| *byte == b':').nth(1);
+            let value = || String::from_utf8_lossy(value.unwrap_or_default());
+            if name.eq_ignore_ascii_case(b"from") {
+                authors.add("From", &value())?;
+            } else if name.eq_ignore_ascii_case(b"sender") && field.contains(&b'@') {
+                // `Sender: www-data` is common, and names nobody.
+                authors.add("Sender", &value())?;
+            }
+        }
+        if authors.from.is_empty() {
+            return Err(AuthorError::Missing);
+        }
+        Ok(authors)
+    }
+
+    /// The addresses of From, then those of Sender.
+    pub fn all(&self) -> impl Iterator<Item = &Mailbox> {
+        self.from.iter().chain(&self.sender)
+    }
+
+    fn add(&mut self, field: &'static str, value: &str) -> Result<(), AuthorError> {
+        let malformed = AuthorError::Malformed(field);
+        for text in address_texts(value).ok_or(malformed)? {
+            let address = Mailbox::parse(text, true).map_err(|_| malformed)?;
+            // Some readers decode or unquote the local part, and show the address in it.
+            if address.local().contains('@') || has_encoded_word(address.local()) {
+                return Err(malformed);
+            }
+            let list = if field == "From" {
+                &mut self.from
+            } else {
+                &mut self.sender
+            };
+            if !list.contains(&address) {
+                list.push(address);
+            }
+            if self.from.len() + self.sender.len() > AUTHORS_MAX {
+                return Err(AuthorError::TooMany);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Each field with its continuation lines. A bare CR ends a line too, as it does for some readers.
+fn fields(block: &[u8]) -> impl Iterator<Item = &[u8]> {
+    block.chunk_by(|byte, next| {
+        !matches!(byte, b'\r' | b'\n') || matches!(next, b'\r' | b'\n' | b' ' | b'\t')
+    })
+}
+
+#[derive(Clone, Copy)]
+enum Token<'a> {
+    /// Text without white space outside of quotes, and without `@` outside of quotes.
+    Word(&'a str),
+    /// The same with such an `@`.
+    Address(&'a str),
+    /// One of `<>,;:`.
+    Special(char),
+}
+
+/// Splits a field's value, and drops white space and comments.
+struct Lexer<'a> {
+    rest: &'a str,
+    /// After one that is not closed, no later one is searched for its end: that would be quadratic.
+    comments: bool,
+    quotes: bool,
+    /// An `@` was in quotes or in a comment.
+    has_hidden_at: bool,
+    /// Other readers may end quotes or comments elsewhere.
+    has_stray_delimiter: bool,
+}
+
+impl<'a> Lexer<'a> {
+    fn new(rest: &'a str) -> Lexer<'a> {
+        let mut pieces = rest.split("=?").skip(1);
+        // Some readers take an encoded word whole, with the delimiters in it.
+        let swallows_delimiter = |piece: &str| {
+            let word = piece.rsplit_once("?=");
+            word.is_some_and(|(word, _)| word.contains(['"', '(', ')', '\\']))
+        };
+        Lexer {
+            rest,
+            comments: true,
+            quotes: true,
+            has_hidden_at: false,
+            has_stray_delimiter: pieces.any(swallows_delimiter),
+        }
+    }
+
+    /// The length of the comment or quoted string at the start of `text`, if it is closed.
+    fn enclosed(&mut self, text: &str, opens: char, closes: char) -> Option<usize> {
+        let searches = if opens == '(' {
+            &mut self.comments
+        } else {
+            &mut self.quotes
+        };
+        if !*searches || !text.starts_with(opens) {
+            return None;
+        }
+        let end = closed(text, opens, closes);
+        *searches = end.is_some();
+        self.has_hidden_at |= text[..end?].contains('@');
+        end
+    }
+}
+
+impl<'a> Iterator for Lexer<'a> {
+    type Item = Token<'a>;
+
+    fn next(&mut self) -> Option<Token<'a>> {
+        const SPECIALS: [char; 5] = ['<', '>', ',', ';', ':'];
+        let mut text = self.rest.trim_ascii_start();
+        while let Some(end) = self.enclosed(text, '(', ')') {
+            text = text[end..].trim_ascii_start();
+        }
+        let first = text.chars().next()?;
+        if SPECIALS.contains(&first) {
+            self.rest = &text[1..];
+            return Some(Token::Special(first));
+        }
+        let (mut end, mut has_at) = (0, false);
+        while let Some(next) = text[end..].chars().next() {
+            let ends_word = next.is_ascii_whitespace() || SPECIALS.contains(&next);
+            if ends_word || self.enclosed(&text[end..], '(', ')').is_some() {
+                break;
+            }
+            if let Some(length) = self.enclosed(&text[end..], '"', '"') {
+                end += length;
+                continue;
+            }
+            has_at |= next == '@';
+            self.has_stray_delimiter |= matches!(next, '"' | '(' | ')' | '[' | ']' | '\\');
+            end += next.len_utf8();
+        }
+        let (word, rest) = text.split_at(end);
+        self.rest = rest;
+        Some(if has_at {
+            Token::Address(word)
+        } else {
+            Token::Word(word)
+        })
+    }
+}
+
+/// The text of each address in an address list; `None` if it has none or is ambiguous.
+///
+/// A name may be unquoted, even with commas, as in `Shop, Inc. <a@shop.example>`. An unquoted name
+/// that is an address counts as one.
+fn address_texts(value: &str) -> Option<Vec<&str>> {
+    use Token::{Address, Special, Word};
+
+    let mut lexer = Lexer::new(value);
+    let tokens: Vec<Token<'_>> = lexer.by_ref().collect();
+    if lexer.has_hidden_at && lexer.has_stray_delimiter {
+        return None;
+    }
+    let is_name = |words: &[Token<'_>]| words.iter().all(|word| matches!(word, Word(_)));
+    let (mut found, mut name_is_open) = (Vec::new(), false);
+    for element in tokens.split_inclusive(|token| matches!(token, Special(',' | ';' | ':'))) {
+        let element = match element {
+            [group @ .., Special(':')] if is_name(group) => continue,
+            [element @ .., Special(',' | ';')] | element => element,
+        };
+        match element {
+            [] => {}
+            [Address(address)] if !name_is_open => found.push(*address),
+            [name @ .., Special('<'), Address(address), Special('>')]
+            | [name @ .., Special('<'), Address(address)] => {
+                match name {
+                    [Address(other)] => found.push(*other),
+                    name if is_name(name) => {}
+                    _ => return None,
+                }
+                found.push(*address);
+                name_is_open = false;
+            }
+            // The part of a name before a comma. Strict readers take it for an address.
+            words => {
+                let is_plain = |word: &Token<'_>| match word {
+                    Word(word) => !word.contains('@') && !has_encoded_word(word),
+                    _ => false,
+                };
+                if !words.iter().all(is_plain) {
+                    return None;
+                }
+                name_is_open = true;
+            }
+        }
+    }
+    (!found.is_empty() && !name_is_open).then_some(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The addresses that a header claims, in which `|` stands for CRLF.
+    fn claimed(header: &str) -> Result<String, AuthorError> {
+        let authors = Authors::of_header(header.replace('|', "\r\n").as_bytes())?;
+        let all: Vec<String> = authors.all().map(String::from).collect();
+        Ok(all.join(" "))
+    }
+
+    #[test]
+    fn the_ways_that_programs_write_one_author_are_accepted() {
+        for value in [
+            "a@shop.example",
+            "< a@Shop.Example >",
+            "Shop|\t<a@shop.example>",
+            "Shop, Inc. <a@shop.example>",
+            "Shop: Support <a@shop.example>",
+            "Team: a@shop.example;",
+            "\"Shop, \\\"Inc.\\\"\"<a@shop.example>",
+            "\"bob@else.example via Shop\" <a@shop.example>",
+            "a@shop.example (Cron (bob@else.example))",
+            "a@shop.example <a@shop.example>",
+            "=?utf-8?q?Shop,_Inc.?= <a@shop.example>",
+            "[Shop] M\u{fc}ller :-( <a@shop.example>",
+            "5\" disks <a@shop.example>",
+            "Shop <a@shop.example",
+            "\"a\"@shop.example|Sender: www-data",
+        ] {
+            let found = claimed(&format!("From: {value}|To: b@else.example|"));
+            assert_eq!(found.as_deref(), Ok("a@shop.example"), "{value}");
+        }
+    }
+
+    #[test]
+    fn every_address_that_a_reader_may_show_is_claimed() {
+        for header in [
+            "From: ceo@b.example <a@a.example>|",
+            "From: ceo@b.example, a@a.example|",
+            "From: ceo@b.example|FROM : a@a.example|",
+            "Subject: x\rFrom: ceo@b.example|From: a@a.example|",
+            "Sender: a@a.example|From: ceo@b.example|",
+        ] {
+            let found = claimed(header);
+            assert_eq!(
+                found.as_deref(),
+                Ok("ceo@b.example a@a.example"),
+                "{header}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_field_that_readers_read_differently_is_refused() {
+        for value in [
+            "",
+            "Ann",
+            "<ceo@b.example:a@a.example>",
+            "<ceo:a@a.example>",
+            "<@b.example:a@a.example>",
+            "a@a.example| .b.example",
+            "a@a.example(x).b.example",
+            "<a@a.example .b.example>",
+            "a@a.example\"\".b.example",
+            "ceo. a@a.example",
+            "ceo a@a.example",
+            "ceo, a@a.example",
+            "a@a.example, ceo",
+            "ceo @ b.example <a@a.example>",
+            "a@a.example .b.example <a@a.example>",
+            "<a@a.example> ceo@b.example",
+            "<ceo@b.example> <a@a.example>",
+            "ceo@b.example: a@a.example;",
+            "ceo@b.example@a.example",
+            "\"ceo@b.example\"@a.example",
+            "\"ceo@b.example\", <a@a.example>",
+            "\"ceo@b.example <a@a.example>",
+            "\\\"ceo@b.example\" <a@a.example>",
+            "=?utf-8?q?\"?= ceo@b.example, =?utf-8?q?\"?= <a@a.example>",
+            "=?utf-8?q?ceo=40b.example?=, <a@a.example>",
+            "=?utf-8?q?ceo=40b.example=00?=@a.example",
+        ] {
+            let found = claimed(&format!("From: {value}|"));
+            assert_eq!(found, Err(AuthorError::Malformed("From")), "{value}");
+        }
+        assert_eq!(claimed("Sender: a@a.example|"), Err(AuthorError::Missing));
+    }
+
+    #[test]
+    fn a_long_list_is_kept_in_bounded_memory() {
+        let same = format!("From: {}|", "s@a,".repeat(60_000));
+        assert_eq!(claimed(&same).as_deref(), Ok("s@a"));
+        let list = |count| (0..count).map(|n| format!("s{n}@a,")).collect::<String>();
+        assert!(claimed(&format!("From: {}|", list(AUTHORS_MAX))).is_ok());
+        let long = claimed(&format!("From: {}|", list(AUTHORS_MAX + 1)));
+        assert_eq!(long, Err(AuthorError::TooMany));
+    }
+}
