@@ -232,6 +232,16 @@ impl Incoming {
         self.failed.is_some()
     }
 
+    /// Its envelope, as the queue gets it.
+    pub fn envelope(&self) -> &Envelope {
+        &self.envelope
+    }
+
+    /// Replaces the admissions, one for each recipient.
+    pub fn readmit(&mut self, admissions: Vec<Admission>) {
+        self.admissions = admissions;
+    }
+
     /// All its items begin held. Needs [`Incoming::knows_parts`].
     pub fn hold(&mut self, reason: &str) {
         let reason: Arc<str> = reason.into();

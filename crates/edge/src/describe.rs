@@ -14,9 +14,9 @@ pub const COUNTERS: &[Metric] = &[
         "postroad_accepted_messages_total",
         &[(
             "outcome",
-            "`queued`, or why not: `author`, `dmarc`, `milter`, `discarded`, `memory`, `full`, `unreachable`, `unknown`, `stale`, `upload_gone`, `conflict`, `invalid`, `error`",
+            "`queued`, or why not: `author`, `limit`, `dmarc`, `milter`, `discarded`, `memory`, `full`, `unreachable`, `unknown`, `stale`, `upload_gone`, `conflict`, `invalid`, `error`",
         )],
-        "Messages that clients sent completely. `queued`: the client got 250. `author`: the account may not send from an address in the From field. `dmarc`: refused by the policy of the author's domain. `milter`: refused or deferred by a milter, or because one failed. `discarded`: the client got 250, and a milter had the message dropped. `memory`: there was no room to hold it for a milter. `unknown`: the queue did not answer, and the connection was closed without a reply.",
+        "Messages that clients sent completely. `queued`: the client got 250. `author`: the account may not send from an address in the From or Sender field. `limit`: mail with the null sender exceeded a limit of its tenant. `dmarc`: refused by the policy of the author's domain. `milter`: refused or deferred by a milter, or because one failed. `discarded`: the client got 250, and a milter had the message dropped. `memory`: there was no room to hold it for a milter, or to hold its header. `unknown`: the queue did not answer, and the connection was closed without a reply.",
     ),
     (
         "postroad_block_list_lookups_total",

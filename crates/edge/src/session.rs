@@ -32,6 +32,7 @@ mod checks;
 mod decide;
 mod feedback;
 mod login;
+mod null_sender;
 
 /// Octets that one read takes: a message of common size in one system call.
 const READ_BYTES: usize = 32 << 10;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mail::{Reply, ReversePath};
-use resource::Catalog;
+use resource::{Catalog, Principal};
 
 use crate::{Client, Refusal, Verdict, account};
 
@@ -28,6 +28,8 @@ pub struct Quota {
 
 /// The limits that hold for mail from `sender`, if there are any.
 ///
+/// For the null sender without a login they depend on From: see [`crate::null_sender`] and [`network_quota`].
+///
 /// # Errors
 /// As [`crate::sender`], if the account has changed since the login.
 pub fn quota(
@@ -36,32 +38,37 @@ pub fn quota(
     sender: &ReversePath,
     edges: u32,
 ) -> Verdict<Option<Quota>> {
-    let account = account::at_present(catalog, client)?;
-    let quota = match account {
-        Some(account) => Quota {
+    if let Some(account) = account::at_present(catalog, client)? {
+        let quota = Quota {
             whose: account.name.clone(),
             messages: account.messages_per_hour,
             recipients: account.recipients_per_hour,
             edges,
-        },
-        None => {
-            let domain = sender.mailbox().map(|sender| sender.destination());
-            let domain = domain.as_ref().map(|domain| domain.as_str());
-            let own = client.address;
-            let principal = own.and_then(|own| catalog.outbound_for(own, domain));
-            let Some(principal) = principal else {
-                return Ok(None);
-            };
-            Quota {
-                whose: format!("networks of {} of {}", principal.domain, principal.tenant).into(),
-                messages: principal.messages_per_hour,
-                recipients: principal.recipients_per_hour,
-                edges,
-            }
-        }
+        };
+        return Ok(quota.if_limited());
+    }
+    let (Some(address), Some(sender)) = (client.address, sender.mailbox()) else {
+        return Ok(None);
     };
-    let is_limited = quota.messages.is_some() || quota.recipients.is_some();
-    Ok(Some(quota).filter(|_| is_limited))
+    let principal = catalog.outbound_for(address, Some(sender.destination().as_str()));
+    Ok(principal.and_then(|principal| network_quota(principal, edges)))
+}
+
+/// The limits that the networks of a domain share, if there are any.
+pub fn network_quota(principal: &Principal, edges: u32) -> Option<Quota> {
+    let quota = Quota {
+        whose: format!("networks of {} of {}", principal.domain, principal.tenant).into(),
+        messages: principal.messages_per_hour,
+        recipients: principal.recipients_per_hour,
+        edges,
+    };
+    quota.if_limited()
+}
+
+impl Quota {
+    fn if_limited(self) -> Option<Quota> {
+        (self.messages.is_some() || self.recipients.is_some()).then_some(self)
+    }
 }
 
 /// What this edge accepted in the last hour. It has an equal share of each limit: a message counts once for every edge.

@@ -32,6 +32,7 @@ mod feedback;
 mod hourly;
 mod recent;
 mod relay;
+mod tenants;
 mod verdict;
 
 #[cfg(test)]
@@ -42,9 +43,10 @@ pub use authentication::{Disposition, Modes, authentication};
 pub use bearer::{bearer, is_token};
 pub use failed_logins::FailedLogins;
 pub use feedback::feedback;
-pub use hourly::{HourlyLimits, Quota, quota};
+pub use hourly::{HourlyLimits, Quota, network_quota, quota};
 pub use recent::Recent;
 pub use relay::{Recipient, exists, may_relay, recipient, routing};
+pub use tenants::{is_stranger_to, null_sender, proves_authors, readmit};
 pub use verdict::{Admission, Refusal, Verdict};
 
 /// What is known of who is at the other end of a session.

@@ -201,6 +201,13 @@ impl Catalog {
         self.outbound_for(address, None).is_some()
     }
 
+    /// The client is in a network that may send from some domain of this tenant.
+    pub fn permits(&self, tenant: &str, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        let mut all = self.allowed_senders.iter();
+        all.any(|grant| *grant.principal.tenant == *tenant && grant.network.contains(&address))
+    }
+
     /// Keeps signing for a domain that is declared no more, unless somebody says for the same tenant how it is signed.
     pub(crate) fn keep_signing(&mut self, former: Dkim) {
         let mut all = self.dkim.iter();

@@ -92,6 +92,8 @@ impl Conversation {
         let refused = |why| move |refusal: policy::Refusal| Stopped::Refused(refusal.reply(), why);
         let (catalog, client) = (self.catalog().map_err(refused("author"))?, self.client());
         policy::content(&catalog, &client, authors).map_err(refused("author"))?;
+        self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
+            .map_err(refused("limit"))?;
         Ok(())
     }
 

@@ -45,6 +45,44 @@ async fn only_the_tenants_own_clients_may_route_through_its_domain() {
 }
 
 #[tokio::test]
+async fn from_decides_whose_mail_without_a_sender_is() {
+    let border = Border::new("").await;
+    let limited =
+        "domain: a.example, outbound: {networks: [10.0.0.0/8], limits: {messagesPerHour: 2}}";
+    let shared = "domain: b.example, inbound: {}, outbound: {networks: [10.0.0.0/8], class: bulk}";
+    let elsewhere = "domain: c.example, outbound: {networks: [172.16.0.0/12]}";
+    declare(&border, &[("a", limited), ("b", shared), ("c", elsewhere)]);
+    let mut client = border.client("10.1.1.1").await;
+    let mut send = async |author: &str, to: &str| {
+        let content = format!("From: {author}\r\n\r\nx\r\n");
+        client.mail("", &[to], content.as_bytes()).await
+    };
+    for (author, to, owner) in [
+        ("x@a.example", "x@else.example", "a/default of a.example"),
+        // That tenant does not permit the client, so the first one that does answers for it.
+        ("x@c.example", "x@else.example", "a/default of a.example"),
+        // The first tenant's limit is used up by now.
+        ("x@b.example", "x@else.example", "b/bulk of b.example"),
+        (
+            "MAILER-DAEMON@mx.b.example",
+            "x@else.example",
+            "b/bulk of b.example",
+        ),
+        ("x@b.example", "x@b.example", "b/default of b.example"),
+    ] {
+        let facts = border.stored(&send(author, to).await).facts;
+        let principal = facts.origin.unwrap().principal;
+        let principal = principal.replace("network 10.0.0.0/8 ", "");
+        assert_eq!(
+            format!("{}/{} {principal}", facts.tenant, facts.class),
+            owner
+        );
+    }
+    let over = send("x@a.example", "x@else.example").await;
+    assert!(over.starts_with("451 4.7.1 "), "{over}");
+}
+
+#[tokio::test]
 async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
     // The smallest memory, of which 1 MiB may be held: four of these headers, and one beyond it.
     let adjust = |config: &mut edge::Config| {

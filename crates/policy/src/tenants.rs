@@ -1,0 +1,82 @@
+//! Decisions between tenants: whose client it is, and whose mail without a sender is.
+
+use mail::Mailbox;
+use mail::author::Authors;
+use resource::{Catalog, EVERY_DOMAIN, Principal};
+
+use crate::{Admission, Client};
+
+/// Whether a client that sends from the domain `sender` is a stranger to a tenant, even if another
+/// tenant lets it relay.
+pub fn is_stranger_to(
+    catalog: &Catalog,
+    client: &Client,
+    sender: Option<&str>,
+    tenant: &str,
+) -> bool {
+    if let Some(account) = &client.account {
+        return *account.tenant != *tenant;
+    }
+    let Some(address) = client.address else {
+        return true;
+    };
+    match sender.and_then(|domain| catalog.outbound_for(address, Some(domain))) {
+        Some(principal) => *principal.tenant != *tenant,
+        None => !catalog.permits(tenant, address),
+    }
+}
+
+/// Whether the owner of each author's domain lets this client send as that author.
+///
+/// That replaces DMARC between tenants, whose mail has neither a signature nor a public address
+/// yet. A right to send as anybody proves nothing.
+pub fn proves_authors(catalog: &Catalog, client: &Client, authors: &Authors) -> bool {
+    authors.from.iter().all(|author| {
+        let domain = author.destination();
+        let domain = domain.as_str();
+        let is_permitted = match (&client.account, client.address) {
+            (Some(account), _) => account.may_send_as(author),
+            (None, Some(address)) => catalog.outbound_for(address, Some(domain)).is_some(),
+            (None, None) => false,
+        };
+        is_permitted && catalog.sender_of(domain) != Some(EVERY_DOMAIN)
+    })
+}
+
+/// Who answers for mail with the null sender from a client that has not logged in.
+///
+/// Tenants may share a network, so From decides: its domain, or the nearest one above it, since
+/// bounces come from `MAILER-DAEMON@host.shop.example`. Otherwise the most specific network does.
+pub fn null_sender<'a>(
+    catalog: &'a Catalog,
+    client: &Client,
+    authors: Option<&Authors>,
+) -> Option<&'a Principal> {
+    let address = client.address?;
+    let author = authors.and_then(|authors| authors.from.first());
+    let domain = author.map(Mailbox::destination);
+    let domain = domain.as_ref().map(|domain| domain.as_str());
+    let mut domains = std::iter::successors(domain, |domain| Some(domain.split_once('.')?.1))
+        .filter(|domain| catalog.sender_of(domain) != Some(EVERY_DOMAIN));
+    domains
+        .find_map(|domain| catalog.outbound_for(address, Some(domain)))
+        .or_else(|| catalog.outbound_for(address, None))
+}
+
+/// The admission of a recipient once [`null_sender`] is known; `first` is the one from RCPT.
+pub fn readmit(
+    catalog: &Catalog,
+    sender: &Principal,
+    recipient: &Mailbox,
+    first: &Admission,
+) -> Admission {
+    let mut admission = first.clone();
+    if catalog.inbound(recipient.destination().as_str()).is_some() {
+        admission.principal = (first.tenant == sender.tenant).then(|| sender.name.clone());
+    } else if first.principal.is_some() {
+        admission.tenant = sender.tenant.clone();
+        admission.class = sender.class.clone();
+        admission.principal = Some(sender.name.clone());
+    }
+    admission
+}
