@@ -80,6 +80,8 @@ struct Transaction {
     priority: i8,
     /// The client may relay.
     submits: bool,
+    /// It may do so with this return path, which therefore is not forged.
+    owns_return_path: bool,
     /// What its recipients' domains say of verification.
     modes: Modes,
     /// Until the content begins.

@@ -7,6 +7,7 @@
 //! | MAIL | [`sender`] | may it send as this address? |
 //! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`exists`] | is mail to this address taken, and who answers for it? |
 //! | end of content | [`content`], [`authentication()`], [`priority`] | may it write in the name of these authors; is it refused for failing DMARC; may its message go before others? |
+//! | between tenants | [`is_stranger_to`], [`proves_authors`], [`null_sender`] | whose client is it, and whose is mail without a sender? |
 //!
 //! All of them have one shape: `fn(&Catalog, &Client, what came) -> Verdict<T>`, and leave out what they do not need. [`Client`] is all
 //! that is known of a session. A verdict is one of four: accept (`Ok`), with an [`Admission`] for each recipient; hold, which is an admission that says why; defer and refuse, which

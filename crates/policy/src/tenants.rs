@@ -1,5 +1,7 @@
 //! Decisions between tenants: whose client it is, and whose mail without a sender is.
 
+use std::net::IpAddr;
+
 use mail::Mailbox;
 use mail::author::Authors;
 use resource::{Catalog, EVERY_DOMAIN, Principal};
@@ -36,7 +38,13 @@ pub fn proves_authors(catalog: &Catalog, client: &Client, authors: &Authors) -> 
         let domain = domain.as_str();
         let is_permitted = match (&client.account, client.address) {
             (Some(account), _) => account.may_send_as(author),
-            (None, Some(address)) => catalog.outbound_for(address, Some(domain)).is_some(),
+            (None, Some(address)) => {
+                // Bounces come from a host below the domain that is declared.
+                let is_owner =
+                    |sender: &Principal| catalog.owner_of(domain) == Some(&*sender.tenant);
+                catalog.outbound_for(address, Some(domain)).is_some()
+                    || nearest_sender(catalog, address, domain).is_some_and(is_owner)
+            }
             (None, None) => false,
         };
         is_permitted && catalog.sender_of(domain) != Some(EVERY_DOMAIN)
@@ -55,12 +63,20 @@ pub fn null_sender<'a>(
     let address = client.address?;
     let author = authors.and_then(|authors| authors.from.first());
     let domain = author.map(Mailbox::destination);
-    let domain = domain.as_ref().map(|domain| domain.as_str());
-    let mut domains = std::iter::successors(domain, |domain| Some(domain.split_once('.')?.1))
-        .filter(|domain| catalog.sender_of(domain) != Some(EVERY_DOMAIN));
-    domains
-        .find_map(|domain| catalog.outbound_for(address, Some(domain)))
+    domain
+        .and_then(|domain| nearest_sender(catalog, address, domain.as_str()))
         .or_else(|| catalog.outbound_for(address, None))
+}
+
+/// Who lets this address send from the domain, or else from the nearest domain above it.
+fn nearest_sender<'a>(
+    catalog: &'a Catalog,
+    address: IpAddr,
+    domain: &str,
+) -> Option<&'a Principal> {
+    std::iter::successors(Some(domain), |domain| Some(domain.split_once('.')?.1))
+        .filter(|domain| catalog.sender_of(domain) != Some(EVERY_DOMAIN))
+        .find_map(|domain| catalog.outbound_for(address, Some(domain)))
 }
 
 /// The admission of a recipient once [`null_sender`] is known; `first` is the one from RCPT.

@@ -59,12 +59,13 @@ impl Conversation {
 
     /// A recipient was taken. The lookups begin with the first that wants results, and run while the content comes.
     pub(super) fn begin_verification(&mut self, taker: &Mailbox) {
-        if self.transaction.submits {
+        let Some(catalog) = self.node.catalog() else {
+            return;
+        };
+        if self.transaction.submits && !self.is_for_another_tenant(&catalog, taker) {
             return;
         }
-        if let Some(catalog) = self.node.catalog() {
-            self.transaction.modes.add(&catalog, taker);
-        }
+        self.transaction.modes.add(&catalog, taker);
         if !self.transaction.modes.verifies() || self.transaction.verification.is_some() {
             return;
         }
@@ -76,6 +77,19 @@ impl Conversation {
             None => verifier.begin_without_address(helo, sender),
         };
         self.transaction.verification = Some(Box::new(verification));
+    }
+
+    /// The recipient is in an inbound domain of a tenant to which the client is a stranger.
+    fn is_for_another_tenant(&self, catalog: &Catalog, taker: &Mailbox) -> bool {
+        let Some(inbound) = catalog.inbound(taker.destination().as_str()) else {
+            return false;
+        };
+        let sender = self.transaction.return_path.as_ref();
+        let sender = sender
+            .and_then(ReversePath::mailbox)
+            .map(Mailbox::destination);
+        let sender = sender.as_ref().map(|domain| domain.as_str());
+        policy::is_stranger_to(catalog, &self.client(), sender, &inbound.tenant)
     }
 
     /// The final dot: all that depends on the authors of a submitted message.
@@ -94,6 +108,11 @@ impl Conversation {
         policy::content(&catalog, &client, authors).map_err(refused("author"))?;
         self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
             .map_err(refused("limit"))?;
+        if let Some(inspection) = &mut incoming.inspection
+            && authors.is_ok_and(|authors| policy::proves_authors(&catalog, &client, authors))
+        {
+            inspection.plan.verification = None;
+        }
         Ok(())
     }
 
@@ -153,7 +172,8 @@ impl Conversation {
                 .map_err(|reply| Stopped::Refused(reply, "dmarc"))?;
             // A return path that SPF proves is not forged, whatever DMARC says of From.
             let spf = results.spf().outcome;
-            if spf != Outcome::Pass && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
+            let is_proven = spf == Outcome::Pass || transaction.owns_return_path;
+            if !is_proven && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
                 incoming.report_nothing();
             }
             fields.insert_str(0, &results.field(&plan.id));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mail::{Envelope, Mailbox, RecipientDsn, Reply, ReversePath};
-use policy::{Admission, Quota, Recipient, Refusal, Verdict};
+use policy::{Admission, Recipient, Refusal, Verdict};
 use resource::Catalog;
 use smtp::server::{Answer, Commit, Question};
 
@@ -58,13 +58,11 @@ impl Conversation {
 
     fn mail(&mut self, return_path: ReversePath, priority: i8) -> Result<(), Reply> {
         match self.sender(&return_path) {
-            Ok((quota, submits)) => {
+            Ok(transaction) => {
                 self.transaction = Transaction {
                     return_path: Some(return_path),
                     priority,
-                    submits,
-                    quota,
-                    ..Transaction::default()
+                    ..transaction
                 };
                 Ok(())
             }
@@ -76,7 +74,7 @@ impl Conversation {
     }
 
     /// Whether the client may send so, how much, and whether it may relay.
-    fn sender(&self, return_path: &ReversePath) -> Verdict<(Option<Quota>, bool)> {
+    fn sender(&self, return_path: &ReversePath) -> Verdict<Transaction> {
         let (catalog, client) = (self.catalog()?, self.client());
         policy::sender(&catalog, &client, return_path)?;
         let edges = self.node.appender.queue.edges();
@@ -84,7 +82,14 @@ impl Conversation {
         if let Some(quota) = &quota {
             lock(&self.node.hourly).check(quota, 1, Instant::now())?;
         }
-        Ok((quota, policy::submits(&catalog, &client)))
+        let domain = return_path.mailbox().map(Mailbox::destination);
+        let domain = domain.as_ref().map(|domain| domain.as_str());
+        Ok(Transaction {
+            submits: policy::submits(&catalog, &client),
+            owns_return_path: policy::may_relay(&catalog, &client, domain),
+            quota,
+            ..Transaction::default()
+        })
     }
 
     async fn recipient(

@@ -45,6 +45,46 @@ async fn only_the_tenants_own_clients_may_route_through_its_domain() {
 }
 
 #[tokio::test]
+async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
+    let border = Border::new("").await;
+    let to = ["b@else.example", "b@enforce.example"];
+    let forged = border.send(SUBMITTER, &to, CONTENT).await;
+    assert!(
+        forged.starts_with("550 5.7.1 refused by the DMARC"),
+        "{forged}"
+    );
+    let reported = border
+        .taken(SUBMITTER, &["b@inbound.example"], CONTENT)
+        .await;
+    reported.says(&["dmarc=fail"]);
+    assert_eq!(
+        reported.facts.items[0].recipients[0].dsn, None,
+        "its sender is proven"
+    );
+
+    let inbound = "domain: own.example, inbound: {verification: Enforce}";
+    declare(&border, &[("default", inbound)]);
+    let within = border.taken(SUBMITTER, &["b@own.example"], CONTENT).await;
+    assert!(within.text.starts_with("Received: "), "{}", within.text);
+
+    // The same domain is this client's own now, although its address fails SPF.
+    let bank = "domain: bank.example, outbound: {networks: [127.0.0.0/8]}";
+    declare(&border, &[("default", bank)]);
+    let own = border.taken(SUBMITTER, &to, CONTENT).await;
+    assert!(own.text.starts_with("Received: "), "{}", own.text);
+
+    let bounce = b"From: MAILER-DAEMON@host.bank.example\r\n\r\nx\r\n";
+    let mut client = border.client(SUBMITTER).await;
+    let reply = client.mail("", &["b@enforce.example"], bounce).await;
+    assert!(reply.starts_with("250 "), "{reply}");
+
+    let anybody = "domain: '*', outbound: {networks: [127.0.0.0/8]}";
+    declare(&border, &[("default", anybody)]);
+    let forged = border.send(SUBMITTER, &to, CONTENT).await;
+    assert!(forged.starts_with("550 5.7.1 "), "{forged}");
+}
+
+#[tokio::test]
 async fn from_decides_whose_mail_without_a_sender_is() {
     let border = Border::new("").await;
     let limited =

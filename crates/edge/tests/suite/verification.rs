@@ -153,7 +153,7 @@ async fn lookups_begin_before_the_content_and_never_for_submitters_or_off() {
     let border = Border::new("").await;
     for (address, to) in [
         (SUBMITTER, "b@else.example"),
-        (SUBMITTER, ENFORCE),
+        (SUBMITTER, OFF),
         (STRANGER, OFF),
     ] {
         let stored = border.taken(address, &[to], CONTENT).await;
