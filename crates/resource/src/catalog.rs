@@ -19,6 +19,7 @@ use crate::return_path::ReturnPaths;
 use crate::route::{Former, FormerSender, SmartHost};
 use crate::sink::Sink;
 use crate::target::Target;
+use crate::tenancy::Removed;
 use crate::token_issuer::TokenIssuer;
 use crate::wildcard::Declarations;
 
@@ -113,6 +114,7 @@ pub struct Catalog {
     pub(crate) outdated: Option<Arc<str>>,
     /// Which declaration holds for a domain; the maps below are by what was declared.
     pub(crate) declared: Arc<Declarations>,
+    pub(crate) removed: Removed,
     /// Who logs in.
     pub(crate) accounts: Accounts,
     pub(crate) token_issuer: Option<TokenIssuer>,
@@ -230,6 +232,13 @@ impl Catalog {
             }
         }
         self.keep_senders_of(before);
+        self.removed = before.removed.clone();
+        for former in before.declared.all() {
+            let live = self.declared.named(&former.domain);
+            if live.is_none_or(|live| live.tenant != former.tenant) {
+                self.removed.add(&former.domain, &former.tenant, now_ms);
+            }
+        }
         let is_declared = |domain: &str| self.declared.named(domain).is_some();
         let signed = before.dkim.iter();
         let gone: Vec<Dkim> = signed

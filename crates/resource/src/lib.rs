@@ -20,7 +20,7 @@
 //! provider.rs   what large providers say of their smart hosts
 //! compile.rs    a directory to documents; what holds between several resources
 //! ownership.rs  which claims to domains count; account_claims.rs which accounts
-//! wildcard.rs   declarations for more than one domain
+//! wildcard.rs   declarations for more than one domain; tenancy.rs whose a domain is, and was
 //! recipients.rs which addresses of a domain exist; addresses.rs how people name several
 //! dkim.rs       records of signing keys: what to publish, and whether it was
 //! document.rs   documents: octets under a key, which the queue keeps unread
@@ -75,6 +75,7 @@ mod sink;
 mod smart_host;
 mod table;
 mod target;
+mod tenancy;
 mod text;
 mod token_issuer;
 mod validate;
@@ -109,6 +110,7 @@ pub use schema::crds;
 pub use sink::{Sink, SinkSecrets};
 pub use table::{Documents, Key};
 pub use target::{Host, Target, TlsPolicy};
+pub use tenancy::Accepted;
 pub use text::text_of;
 pub use token_issuer::TokenIssuer;
 pub use validate::{DOMAIN_OCTETS_MAX, parse_domain, parse_label, parse_quantity, parse_resolver};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::catalog::Catalog;
 use crate::kind::RelayDomainSpec;
 use crate::validate::parse_domain;
-use crate::wildcard::{apex, wildcards_of};
+use crate::wildcard::owning_declarations;
 
 /// The field that names a return path domain.
 pub(crate) const FIELD: &str = "spec.outbound.returnPath.domain";
@@ -18,15 +18,6 @@ pub(crate) struct ReturnPaths {
     by_sender: BTreeMap<Arc<str>, Arc<str>>,
     /// Their tenants.
     tenants: HashMap<Arc<str>, Arc<str>>,
-}
-
-/// The declarations that can make a domain a tenant's, the nearest first. `*` is not among them.
-fn owning_declarations(domain: &str) -> impl Iterator<Item = String> {
-    let above = wildcards_of(domain).flat_map(|wildcard| {
-        let parent = apex(&wildcard).to_owned();
-        [wildcard, parent]
-    });
-    std::iter::once(domain.to_owned()).chain(above)
 }
 
 /// Refuses a return path outside the domains that its tenant `holds`. What other tenants declare is ignored here, so that they cannot get
@@ -54,9 +45,7 @@ impl Catalog {
         sender: &Arc<str>,
         domain: &Arc<str>,
     ) {
-        let nearest =
-            owning_declarations(domain).find_map(|declared| self.declared.named(&declared));
-        if nearest.is_some_and(|nearest| nearest.tenant == *tenant) {
+        if self.owner_of(domain) == Some(tenant) {
             self.return_paths
                 .by_sender
                 .insert(sender.clone(), domain.clone());

@@ -304,6 +304,7 @@ impl Documents {
     /// Keeps what waiting mail needs of a domain that is declared no more.
     fn keep(&self, catalog: &mut Catalog, former: &Domain, since_ms: u64) {
         let name = &former.domain;
+        catalog.removed.add(name, &former.tenant, since_ms);
         if let Some(inbound) = &former.inbound {
             let targets = inbound.targets.clone();
             catalog.keep_route(name, Former::since(since_ms, targets));

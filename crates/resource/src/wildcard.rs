@@ -37,6 +37,15 @@ pub fn wildcards_of(domain: &str) -> impl Iterator<Item = String> {
     })
 }
 
+/// The declarations that can make a domain a tenant's, the nearest first. `*` is not among them.
+pub(crate) fn owning_declarations(domain: &str) -> impl Iterator<Item = String> {
+    let above = wildcards_of(domain).flat_map(|wildcard| {
+        let parent = apex(&wildcard).to_owned();
+        [wildcard, parent]
+    });
+    std::iter::once(domain.to_owned()).chain(above)
+}
+
 /// A declaration is for the domain, or for all around it.
 pub(crate) fn covers(declared: &str, domain: &str) -> bool {
     let below = declared.strip_prefix("*.");
@@ -99,6 +108,16 @@ impl Declarations {
     /// Those of one domain.
     pub fn of_one_domain(&self) -> impl Iterator<Item = &Declared> {
         self.exact.values()
+    }
+
+    /// All of them.
+    pub fn all(&self) -> impl Iterator<Item = &Declared> {
+        self.exact.values().chain(self.below.values())
+    }
+
+    /// The nearest of [`owning_declarations`].
+    pub fn owner(&self, domain: &str) -> Option<&Declared> {
+        owning_declarations(domain).find_map(|declared| self.named(&declared))
     }
 
     /// The declaration of exactly this.

@@ -149,10 +149,9 @@ impl SigningKeys {
         self.domains.get(tenant)?.get(domain)
     }
 
-    /// Keys that sign for a domain, those of this tenant before another's.
-    pub(super) fn of_any(&self, tenant: &str, domain: &str) -> Option<&DomainKeys> {
-        let own = self.of(tenant, domain).into_iter();
-        let others = self.domains.values().filter_map(|of| of.get(domain));
-        own.chain(others).find(|keys| !keys.signing.is_empty())
+    /// The keys that any tenant has for a domain, with that tenant.
+    pub(super) fn of_all(&self, domain: &str) -> impl Iterator<Item = (&str, &DomainKeys)> {
+        let all = self.domains.iter();
+        all.filter_map(move |(tenant, of)| Some((tenant.as_str(), of.get(domain)?)))
     }
 }

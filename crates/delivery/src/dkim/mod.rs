@@ -1,7 +1,7 @@
 //! Signatures at delivery (RFC 6376; Ed25519: RFC 8463): both algorithms, relaxed/relaxed, in front of the message. What next hops may not
 //! take in it is converted before that, once (`form.rs`), and no octet changes after it.
 //!
-//! `d=` is the domain of the header From, and only if it is an outbound domain of the message's tenant. A message is signed
+//! `d=` is the domain of the header From, and only if the message's tenant owned it when the message was accepted. A message is signed
 //! once, for all its items in this node's hand ([`Signatures`]); another node, or a later attempt, signs again. What a principal brought
 //! and leaves unsigned is counted and logged with the reason.
 //!
@@ -29,8 +29,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use lease::sharing::{Rewritten, SignatureScope};
-use mail::Ulid;
+use mail::{Mailbox, Ulid};
 use proto::{QueueClient, v1};
+use resource::{Accepted, Catalog};
 use tokio::sync::watch;
 
 pub use self::keys::{Algorithm, MissingKey, SigningKey, SigningKeys};
@@ -146,9 +147,18 @@ async fn make(
         Ok(author) => author,
         Err(reason) => return unsigned(reason, ""),
     };
-    let found = match of.is_report {
-        true => of_report(&author, &of.tenant, keys),
-        false => whose(configured, &author, &of.tenant, keys),
+    let catalog = configured.catalog.borrow().clone().unwrap_or_default();
+    let sender = Mailbox::parse(&of.return_path, true).ok();
+    let sender = sender.map(|sender| sender.destination());
+    let accepted = Accepted {
+        tenant: &of.tenant,
+        at_ms: of.arrived_ms,
+        sender_domain: sender.as_ref().map_or("", |domain| domain.as_str()),
+    };
+    let found = if of.is_report {
+        of_report(&catalog, &author, accepted, keys)
+    } else {
+        whose(&catalog, &author, accepted, keys)
     };
     let Some((domain, keys)) = found else {
         return unsigned(Reason::OtherDomain, &author);
@@ -191,43 +201,55 @@ fn without_key(work: &Work, domain: &str, keys: &keys::DomainKeys) -> Signed {
 /// The domain that answers for the message, and its keys. For a domain that a wildcard covers it is the one above it, which has the
 /// records; where the wildcard has no keys yet, that domain's own sign.
 fn whose<'k>(
-    configured: &Configured,
+    catalog: &Catalog,
     author: &str,
-    tenant: &str,
+    accepted: Accepted<'_>,
     keys: &'k SigningKeys,
 ) -> Option<(String, &'k keys::DomainKeys)> {
-    if let Some(found) = keys.of(tenant, author) {
+    let usable = |declared: &str, author: &str| {
+        let found = keys.of(accepted.tenant, declared);
+        found.filter(|_| catalog.may_sign(declared, author, accepted))
+    };
+    if let Some(found) = usable(author, author) {
         return Some((author.to_owned(), found));
     }
-    let catalog = configured.catalog.borrow().clone();
-    let declared = catalog.as_ref().and_then(|all| all.sender_of(author));
-    let wildcard = match declared {
+    let wildcard = match catalog.sender_of(author) {
         Some(declared) => declared.to_owned(),
         // Mail that waits for what is declared no more.
-        None => resource::wildcards_of(author).find(|one| keys.of(tenant, one).is_some())?,
+        None => resource::wildcards_of(author).find(|one| usable(one, author).is_some())?,
     };
-    let found = keys.of(tenant, &wildcard)?;
+    let found = usable(&wildcard, author)?;
     let above = resource::apex(&wildcard);
-    let own = keys.of(tenant, above).filter(|own| !own.signing.is_empty());
+    let own = usable(above, above).filter(|own| !own.signing.is_empty());
     let found = own.filter(|_| found.signing.is_empty()).unwrap_or(found);
     Some((above.to_owned(), found))
 }
 
-/// The keys for a report, which comes from the relay's own name or from a domain of the tenant: those of that domain, or of the nearest
-/// one above it that has any, be it another tenant's. The keys of a wildcard are published at the domain above it. Without a key a report
-/// leaves unsigned: late, it is of no use.
+/// The keys for a report: those of its author's domain, or of the nearest one above it that has any. The keys of a wildcard are published at
+/// the domain above it.
+///
+/// Only the keys of that domain's owner count, which is another tenant only for the relay's own name. Without a key a report leaves
+/// unsigned: late, it is of no use.
 fn of_report<'k>(
+    catalog: &Catalog,
     author: &str,
-    tenant: &str,
+    accepted: Accepted<'_>,
     keys: &'k SigningKeys,
 ) -> Option<(String, &'k keys::DomainKeys)> {
-    let above = std::iter::successors(Some(author), |domain| Some(domain.split_once('.')?.1));
-    let mut found = above.filter_map(|domain| {
-        let own = keys.of_any(tenant, domain);
-        let found = own.or_else(|| keys.of_any(tenant, &format!("*.{domain}")))?;
+    let owner = catalog.owner_of(author);
+    let usable = |declared: &str| {
+        keys.of_all(declared).find_map(|(tenant, found)| {
+            let accepted = Accepted { tenant, ..accepted };
+            let may_sign = owner.is_none_or(|owner| owner == tenant)
+                && catalog.may_sign(declared, author, accepted);
+            (may_sign && !found.signing.is_empty()).then_some(found)
+        })
+    };
+    let mut above = std::iter::successors(Some(author), |domain| Some(domain.split_once('.')?.1));
+    above.find_map(|domain| {
+        let found = usable(domain).or_else(|| usable(&format!("*.{domain}")))?;
         Some((domain.to_owned(), found))
-    });
-    found.next()
+    })
 }
 
 fn unix_seconds() -> u64 {

@@ -23,5 +23,6 @@ mod several_hosts;
 mod smart_hosts;
 mod staging;
 mod support;
+mod tenants;
 mod tls;
 mod too_many_recipients;

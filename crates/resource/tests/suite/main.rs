@@ -12,4 +12,5 @@ mod retired;
 mod sinks;
 mod smart_hosts;
 mod spelling;
+mod tenants;
 mod wildcard;

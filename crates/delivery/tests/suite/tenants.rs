@@ -1,0 +1,77 @@
+//! What a tenant cannot achieve by what it declares or writes into From.
+
+use std::sync::Arc;
+
+use delivery::{SigningKey, SigningKeys};
+use proto::v1::Verdict::{Deferred, Delivered};
+use resource::{Catalog, Documents};
+
+use crate::support::remote::{Action, say};
+use crate::support::{World, verdicts};
+
+fn good(_: &str, _: usize) -> Action {
+    Action::Good
+}
+
+fn resource(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
+    format!(
+        "---\napiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
+    )
+}
+
+fn catalog(text: String) -> Catalog {
+    resource::load_dir(vec![("t.yaml".into(), text)]).unwrap()
+}
+
+#[tokio::test]
+async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
+    const REMOVED_MS: u64 = 1_000_000;
+    let domain = |namespace, name, spec| resource("RelayDomain", namespace, name, spec);
+    let kept = domain("default", "all", "domain: '*.shop.example', outbound: {}")
+        + &domain("other", "pay", "domain: pay.shop.example, inbound: {}");
+    let removed = domain("default", "old", "domain: old.example, outbound: {}")
+        + &domain("other", "was", "domain: was.shop.example, inbound: {}");
+    let mut world = World::new().await;
+    world.catalog = catalog(kept.clone()).after(&catalog(kept + &removed), REMOVED_MS);
+    let mut keys = SigningKeys::default();
+    for domain in ["*.shop.example", "old.example"] {
+        let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
+        let key = SigningKey::from_pem("e1", &made.serialize_der()).unwrap();
+        assert!(keys.add("default", domain, key));
+    }
+    world.keys = Arc::new(keys);
+    world.domain("a.test", good).await;
+    let node = world.node(world.config()).await;
+    let (before, after, late) = (REMOVED_MS - 1, REMOVED_MS + 1, 2 * REMOVED_MS);
+    // An empty sender stands for a bounce.
+    for (author, sender, arrived_ms, is_signed) in [
+        ("eu.shop.example", "eu.shop.example", late, true),
+        ("pay.shop.example", "eu.shop.example", late, false),
+        ("x.pay.shop.example", "eu.shop.example", late, false),
+        ("was.shop.example", "eu.shop.example", before, false),
+        ("was.shop.example", "eu.shop.example", after, true),
+        ("old.example", "eu.shop.example", before, true),
+        ("old.example", "eu.shop.example", after, false),
+        // From an edge that had not heard of the removal yet.
+        ("old.example", "old.example", after, true),
+        ("old.example", "old.example", late, false),
+        ("eu.shop.example", "", late, true),
+        ("pay.shop.example", "", late, false),
+        ("old.example", "", late, false),
+    ] {
+        let text = format!("From: x@{author}\r\n\r\nx\r\n");
+        let id = world.queue.append_with("a.test", &["b"], text, |handout| {
+            let message = handout.message.as_mut().unwrap();
+            message.arrived_ms = arrived_ms;
+            message.is_report = sender.is_empty();
+            if !message.is_report {
+                message.return_path = format!("x@{sender}");
+            }
+        });
+        let result = world.queue.results(id, 0).await.remove(0);
+        assert_eq!(result.verdict(), Delivered);
+        let signed = !result.dkim_selectors.is_empty();
+        assert_eq!(signed, is_signed, "{author} from {sender} at {arrived_ms}");
+    }
+    node.leave().await;
+}
