@@ -29,6 +29,7 @@ mod dkim;
 mod family;
 mod follow;
 mod form;
+mod guard;
 mod habits;
 mod hello;
 mod housekeeping;

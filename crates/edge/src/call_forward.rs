@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use dns::Resolver;
 use mail::{AddressDetail, Mailbox, Reply};
-use resource::{Host, Target};
+use resource::{Catalog, Host, Target};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -56,6 +56,8 @@ pub(crate) struct Asker<'a> {
     pub hostname: &'a str,
     /// How much of people's addresses the log shows.
     pub detail: AddressDetail,
+    /// Says which addresses may be connected to.
+    pub catalog: &'a Catalog,
 }
 
 /// The mail servers of a domain.
@@ -214,7 +216,7 @@ impl CallForward {
         let (connection, reply) = match asked {
             Some(asked) => asked,
             None => {
-                let mut connection = self.open(targets, asker.hostname).await?;
+                let mut connection = self.open(targets, asker).await?;
                 let reply = connection.ask(recipient).await;
                 let reply = reply.map_err(|why| format!("{}: {why}", connection.server))?;
                 (connection, reply)
@@ -226,7 +228,7 @@ impl CallForward {
     }
 
     /// To the first target that can be reached.
-    async fn open(&self, targets: &[Target], hostname: &str) -> Result<Connection, String> {
+    async fn open(&self, targets: &[Target], asker: Asker<'_>) -> Result<Connection, String> {
         let mut why = String::from("no target is declared");
         for target in targets {
             let found = match &target.host {
@@ -241,8 +243,12 @@ impl CallForward {
                 }
             };
             for ip in addresses {
+                if let Err(forbidden) = asker.catalog.check_next_hop(ip) {
+                    why = format!("{target}: {forbidden}");
+                    continue;
+                }
                 let address = SocketAddr::new(ip, target.port);
-                match Connection::open(target, address, hostname, &self.tls).await {
+                match Connection::open(target, address, asker.hostname, &self.tls).await {
                     Ok(connection) => return Ok(connection),
                     Err(text) => why = format!("{target}: {text}"),
                 }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use mail::AddressDetail;
 
 use crate::account::Accounts;
+use crate::address_scope::{ForbiddenAddress, check_next_hop};
 use crate::delivery_settings::{DEFAULT_POOL, DeliverySettings};
 use crate::edge_settings::EdgeSettings;
 use crate::kind::{EventSettings, RetrySpec, SuppressionSettings, Verification};
@@ -115,6 +116,8 @@ pub struct Catalog {
     /// Which declaration holds for a domain; the maps below are by what was declared.
     pub(crate) declared: Arc<Declarations>,
     pub(crate) removed: Removed,
+    /// The private networks in which next hops may be; `None`: all.
+    pub(crate) next_hop_networks: Option<Vec<IpNet>>,
     /// Who logs in.
     pub(crate) accounts: Accounts,
     pub(crate) token_issuer: Option<TokenIssuer>,
@@ -208,6 +211,19 @@ impl Catalog {
         let address = address.to_canonical();
         let mut all = self.allowed_senders.iter();
         all.any(|grant| *grant.principal.tenant == *tenant && grant.network.contains(&address))
+    }
+
+    /// Whether mail servers at an address that a tenant chose may be connected to.
+    ///
+    /// # Errors
+    /// They may not.
+    pub fn check_next_hop(&self, ip: IpAddr) -> Result<(), ForbiddenAddress> {
+        check_next_hop(ip, self.next_hop_networks.as_deref())
+    }
+
+    /// The smart hosts of the node's pool, which the administrator chose.
+    pub fn pool_smart_hosts(&self) -> &[SmartHost] {
+        &self.smart_hosts
     }
 
     /// Keeps signing for a domain that is declared no more, unless somebody says for the same tenant how it is signed.

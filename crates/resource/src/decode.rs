@@ -38,6 +38,7 @@ pub(crate) struct Cluster {
     pub suppression: SuppressionSettings,
     pub sink_networks: Vec<IpNet>,
     pub pacing: Arc<Pacing>,
+    pub next_hop_networks: Option<Vec<IpNet>>,
 }
 
 #[derive(Clone, Debug)]
@@ -144,6 +145,15 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
             Some(pacing) => Arc::new(Pacing::of_body(pacing)?),
             None => Arc::default(),
         },
+        next_hop_networks: body
+            .next_hop_networks
+            .map(|list| {
+                list.networks
+                    .iter()
+                    .map(|text| parse_network(text))
+                    .collect()
+            })
+            .transpose()?,
     })
 }
 

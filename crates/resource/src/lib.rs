@@ -21,6 +21,7 @@
 //! compile.rs    a directory to documents; what holds between several resources
 //! ownership.rs  which claims to domains count; account_claims.rs which accounts
 //! wildcard.rs   declarations for more than one domain; tenancy.rs whose a domain is, and was
+//! address_scope.rs  which IP addresses a tenant may make the relay connect to
 //! recipients.rs which addresses of a domain exist; addresses.rs how people name several
 //! dkim.rs       records of signing keys: what to publish, and whether it was
 //! document.rs   documents: octets under a key, which the queue keeps unread
@@ -38,6 +39,7 @@
 
 mod account;
 mod account_claims;
+mod address_scope;
 mod addresses;
 mod applied_pool;
 mod catalog;
@@ -83,6 +85,7 @@ mod wildcard;
 
 pub use account::Account;
 pub use account_claims::{AccountClaim, AccountRefusal, SenderDomains, judge_accounts};
+pub use address_scope::{AddressScope, ForbiddenAddress, address_scope, check_next_hop};
 pub use addresses::Addresses;
 pub use catalog::{Catalog, Dkim, Inbound, Principal, Retry};
 pub use compile::{

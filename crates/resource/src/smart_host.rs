@@ -11,8 +11,8 @@ use crate::provider::Provider;
 use crate::route::{OAuthClient, SmartHost, SmartHostLimits, SmartHostLogin};
 use crate::seal::Sealed;
 use crate::shared_limits::PER_SECOND_MAX;
-use crate::target::{Target, TlsPolicy, target_body, target_of};
-use crate::validate::{bounded, parse_address, parse_host, parse_secret_name};
+use crate::target::{Target, TlsPolicy, parse_next_hop, target_body, target_of};
+use crate::validate::{bounded, parse_address, parse_secret_name};
 use crate::wildcard::parse_declared;
 
 /// Smart hosts of one pool or domain: a provider, another one, and something in reserve.
@@ -56,7 +56,7 @@ pub(crate) fn parse(
 ) -> Option<SmartHost> {
     let port = bounded(spec.port, 1, u16::MAX);
     check.value(&format!("{field}.port"), port);
-    let host = check.value(&format!("{field}.host"), parse_host(&spec.host));
+    let host = check.value(&format!("{field}.host"), parse_next_hop(&spec.host));
     let tls = match spec.tls() {
         SmartHostTls::Opportunistic => TlsPolicy::Opportunistic,
         SmartHostTls::Encrypted => TlsPolicy::Encrypted,

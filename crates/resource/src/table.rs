@@ -209,6 +209,7 @@ impl Documents {
             catalog.suppression = cluster.suppression;
             catalog.sink_networks = cluster.sink_networks.clone();
             catalog.pacing = cluster.pacing.clone();
+            catalog.next_hop_networks = cluster.next_hop_networks.clone();
         }
         catalog.token_issuer = self.issuers.values().next().cloned();
         let mut declared = Declarations::default();

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use crate::address_scope::check_next_hop;
 use crate::document::TargetBody;
 use crate::validate::parse_host;
 
@@ -60,6 +61,15 @@ impl fmt::Display for Target {
             ref host => write!(f, "{host}:{}", self.port),
         }
     }
+}
+
+/// The host of a target or smart host. Names are checked when they have been resolved.
+pub(crate) fn parse_next_hop(text: &str) -> Result<Host, String> {
+    let host = parse_host(text)?;
+    if let Host::Ip(ip) = host {
+        check_next_hop(ip, None).map_err(|forbidden| forbidden.to_string())?;
+    }
+    Ok(host)
 }
 
 /// A server for nodes.

@@ -2,23 +2,23 @@
 
 use std::net::IpAddr;
 
-use delivery::http::{Reach, reach};
 use ipnet::IpNet;
+use resource::{AddressScope, address_scope};
 
 /// Checks all addresses of a receiver against `access.sinkNetworks`. One forbidden address refuses the host.
 pub(crate) fn check(addresses: &[IpAddr], secure: bool, networks: &[IpNet]) -> Result<(), String> {
     for ip in addresses.iter().map(IpAddr::to_canonical) {
         let listed = networks.iter().any(|network| network.contains(&ip));
-        let problem = match reach(ip) {
-            Reach::Public if secure => continue,
-            Reach::Private if listed => continue,
-            Reach::Public => {
+        let problem = match address_scope(ip) {
+            AddressScope::Public if secure => continue,
+            AddressScope::Private if listed => continue,
+            AddressScope::Public => {
                 "is public, and events do not cross public networks in clear; use https://"
             }
-            Reach::Private => {
+            AddressScope::Private => {
                 "is private; add its network to `access.sinkNetworks` of the RelayCluster"
             }
-            Reach::Never => {
+            AddressScope::Never => {
                 "is link-local, reserved or a cloud's metadata service; use another URL"
             }
         };

@@ -1,8 +1,7 @@
 //! Connections to URLs that tenants declare: token endpoints and webhook receivers.
 //!
-//! A caller resolves the host once, checks the addresses with [`reach`], and connects to exactly those.
+//! A caller resolves the host once, checks the addresses with [`resource::address_scope`], and connects to exactly those.
 
-mod address;
 mod url;
 
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +13,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-pub use address::{Reach, reach};
 pub use url::Url;
 
 /// How long it may take to connect to one address: the next one may do better.

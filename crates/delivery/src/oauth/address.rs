@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::http::{Reach, reach};
+use resource::{AddressScope, address_scope};
 
 /// Whether a token may be asked for at a host with these addresses; `private`: also at those of this machine and of private networks. One
 /// that is not allowed is enough to refuse them all: the next answer of the DNS may have only that one.
@@ -11,15 +11,17 @@ use crate::http::{Reach, reach};
 /// # Errors
 /// Why not, for people.
 pub(super) fn judge(addresses: &[IpAddr], private: bool) -> Result<(), &'static str> {
-    let worst = addresses.iter().copied().map(reach).max();
+    let worst = addresses.iter().copied().map(address_scope).max();
     match worst {
         None => Err("its host has no address"),
-        Some(Reach::Public) => Ok(()),
-        Some(Reach::Private) if private => Ok(()),
-        Some(Reach::Private) => Err(
+        Some(AddressScope::Public) => Ok(()),
+        Some(AddressScope::Private) if private => Ok(()),
+        Some(AddressScope::Private) => Err(
             "its host has a private address; set `access.privateTokenEndpoints` of the RelayCluster if that is meant",
         ),
-        Some(Reach::Never) => Err("its host has an address at which no token is ever asked for"),
+        Some(AddressScope::Never) => {
+            Err("its host has an address at which no token is ever asked for")
+        }
     }
 }
 

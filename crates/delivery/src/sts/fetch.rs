@@ -11,12 +11,13 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use resource::{AddressScope, address_scope};
 use rustls_pki_types::ServerName;
 use tls_policy::sts::{POLICY_BYTES_MAX, POLICY_PATH, Policy, policy_host};
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::http::{Reach, Url, connect, reach};
+use crate::http::{Url, connect};
 use crate::tls::{self, TlsClients};
 use FetchError::{Faulty, NoAnswer};
 
@@ -108,7 +109,7 @@ fn callable(answer: AddressAnswer) -> Result<Vec<IpAddr>, FetchError> {
             return Err(Faulty("it has no address".into()));
         }
     };
-    addresses.retain(|ip| reach(*ip) != Reach::Never);
+    addresses.retain(|ip| address_scope(*ip) != AddressScope::Never);
     match addresses.is_empty() {
         true => Err(Faulty(
             "it has only link-local or reserved addresses".into(),

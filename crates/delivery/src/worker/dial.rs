@@ -15,13 +15,22 @@ use crate::clock::now;
 use crate::connection::{Connection, Event, Unopened, millis};
 use crate::login::Login;
 use crate::route::Hop;
-use crate::{demands, tls};
+use crate::{demands, guard, tls};
 
 impl Worker {
     /// Connects and speaks until the first transaction could start. A host with which opportunistic TLS fails is spoken to in
     /// clear over a new connection: mail that TLS cannot protect from an attacker anyway must not wait for it. That connection
     /// is for what waits now; the next one tries TLS again.
     pub(super) async fn dial(&self, hop: &Hop) -> Result<Connection, Box<v1::RecipientResult>> {
+        let catalog = self.parts.configured.catalog.borrow().clone();
+        if let Err(forbidden) = guard::check_address(&catalog.unwrap_or_default(), hop) {
+            // RFC 3463 X.4.4: unable to route.
+            let result = At::hop(hop, 0, 0).deferred("4.4.4", &forbidden.to_string());
+            return Err(Box::new(v1::RecipientResult {
+                never_reached: true,
+                ..result
+            }));
+        }
         if let Some(used_up) = self.is_used_up(hop) {
             return Err(Box::new(used_up));
         }

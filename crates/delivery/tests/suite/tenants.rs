@@ -9,6 +9,8 @@ use resource::{Catalog, Documents};
 use crate::support::remote::{Action, say};
 use crate::support::{World, verdicts};
 
+const BODY: &str = "From: <sender@example.com>\r\n\r\nbody\r\n";
+
 fn good(_: &str, _: usize) -> Action {
     Action::Good
 }
@@ -17,6 +19,14 @@ fn resource(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
     )
+}
+
+/// A smart host for the return path that the fake queue gives its messages.
+fn with_smart_host(more: &str) -> String {
+    let spec = format!(
+        "domain: example.com, outbound: {{smartHosts: [{{host: one.test, port: PORT{more}}}]}}"
+    );
+    resource("RelayDomain", "default", "shop", &spec)
 }
 
 fn catalog(text: String) -> Catalog {
@@ -74,4 +84,36 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         assert_eq!(signed, is_signed, "{author} from {sender} at {arrived_ms}");
     }
     node.leave().await;
+}
+
+#[tokio::test]
+async fn a_restriction_of_private_addresses_spares_only_the_pools_smart_hosts() {
+    let cluster = resource(
+        "RelayCluster",
+        "default",
+        "c",
+        "access: {nextHopNetworks: []}",
+    );
+    let target = "domain: d.test, inbound: {targets: [{host: one.test, port: PORT}]}";
+    let pool = "egress: {smartHosts: [{host: one.test, port: PORT}]}";
+    for (route, verdict) in [
+        (String::new(), Deferred),
+        (with_smart_host(""), Deferred),
+        (resource("RelayDomain", "default", "d", target), Deferred),
+        (resource("DeliveryPool", "default", "out", pool), Delivered),
+    ] {
+        let mut world = World::new().await;
+        world.declare(&format!("{cluster}{route}"));
+        world.mx("d.test", &[(10, "one.test")]);
+        let server = world.remote("one.test", good).await;
+        let node = world.node(world.config()).await;
+        let id = world.queue.append("d.test", &["a"], BODY);
+        let results = world.queue.results(id, 0).await;
+        assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
+        if verdict == Deferred {
+            assert!(results[0].text.contains("nextHopNetworks"), "{results:?}");
+            assert_eq!(server.seen.lock().unwrap().connections, 0);
+        }
+        node.leave().await;
+    }
 }

@@ -154,8 +154,11 @@ impl Conversation {
 
     /// Refuses an address of ours that does not exist.
     async fn exists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
-        let found = self.catalog();
-        let targets = match found.and_then(|catalog| policy::exists(&catalog, recipient)) {
+        let catalog = match self.catalog() {
+            Ok(catalog) => catalog,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let targets = match policy::exists(&catalog, recipient) {
             Ok(Some(targets)) => targets,
             Ok(None) => return Ok(Ok(())),
             Err(refusal) => return Ok(Err(refusal)),
@@ -165,6 +168,7 @@ impl Conversation {
         let asker = Asker {
             hostname: &self.hostname,
             detail: self.node.log_addresses(),
+            catalog: &catalog,
         };
         let asked = Box::pin(self.node.call_forward.ask(&targets, recipient, asker));
         Ok(asked.await.map_err(|refused| {

@@ -40,6 +40,17 @@ pub struct ClusterBody {
     /// Providers, tenants and reply rules; absent: the built-in ones.
     #[prost(message, optional, tag = "11")]
     pub pacing: Option<PacingBody>,
+    /// Private networks in which next hops may be; absent: all.
+    #[prost(message, optional, tag = "12")]
+    pub next_hop_networks: Option<NetworksBody>,
+}
+
+/// A list of networks that differs from an absent one when it is empty.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct NetworksBody {
+    /// CIDR.
+    #[prost(string, repeated, tag = "1")]
+    pub networks: Vec<String>,
 }
 
 /// When deferred mail is tried again.

@@ -9,6 +9,23 @@ fn resource(kind: &str, namespace: &str, spec: &str) -> String {
     )
 }
 
+/// What is wrong with a file; empty if nothing is.
+fn problems(text: String) -> String {
+    let loaded = load_dir(vec![("t.yaml".into(), text)]);
+    loaded.err().map(|all| all.to_string()).unwrap_or_default()
+}
+
+#[test]
+fn a_metadata_address_is_refused_where_it_is_declared() {
+    for spec in [
+        "domain: a.example, inbound: {targets: [{host: 169.254.169.254, port: 80}]}",
+        "domain: a.example, outbound: {smartHosts: [{host: 'fd00:ec2::254'}]}",
+    ] {
+        let found = problems(resource("RelayDomain", "a", spec));
+        assert!(found.contains("metadata service"), "{found}");
+    }
+}
+
 #[test]
 fn a_sender_that_is_still_declared_does_not_prolong_a_removed_wildcards_key() {
     let load = |text: String| load_dir(vec![("t.yaml".into(), text)]).unwrap();

@@ -4,8 +4,8 @@ use super::history::is_default;
 use super::pacing::encode::pacing_body;
 use crate::addresses::Addresses;
 use crate::document::{
-    Audience, ClusterBody, Document, DocumentKey, DocumentKind, EventsBody, RetryBody,
-    SuppressionBody,
+    Audience, ClusterBody, Document, DocumentKey, DocumentKind, EventsBody, NetworksBody,
+    RetryBody, SuppressionBody,
 };
 use crate::encode::{Check, Fault, Named};
 use crate::hostname::parse_hostname;
@@ -93,6 +93,15 @@ pub fn relay_cluster(of: Named<'_>, spec: &RelayClusterSpec) -> Result<Document,
             false => parse_network(text),
         },
     );
+    let next_hop_networks = spec.access.next_hop_networks.as_ref().map(|texts| {
+        let field = "spec.access.nextHopNetworks";
+        let networks = check.each(field, CLUSTER_NETWORKS_MAX, texts, |text| {
+            parse_network(text)
+        });
+        NetworksBody {
+            networks: networks.iter().map(ToString::to_string).collect(),
+        }
+    });
     let pacing = (!is_default(&spec.pacing))
         .then(|| pacing_body(&mut check, &spec.pacing, &Pacing::default()));
     let body = ClusterBody {
@@ -122,6 +131,7 @@ pub fn relay_cluster(of: Named<'_>, spec: &RelayClusterSpec) -> Result<Document,
         }),
         sink_networks: sink_networks.iter().map(ToString::to_string).collect(),
         pacing,
+        next_hop_networks,
     };
     let key = DocumentKey::new(DocumentKind::RelayCluster, of.namespace, of.name);
     check.document(Some(Document::of(key, of.generation, Audience::All, &body)))

@@ -217,6 +217,14 @@ pub struct Access {
         schemars(schema_with = "crate::schema::networks::<64>")
     )]
     pub sink_networks: Vec<String>,
+    /// Private and loopback networks in which targets, tenants' smart hosts and MX hosts may be, as CIDR. Absent: all. Empty: none.
+    /// A DeliveryPool's smart hosts are not restricted. Link-local and metadata addresses are never allowed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(schema_with = "crate::schema::networks::<64>")
+    )]
+    pub next_hop_networks: Option<Vec<String>>,
 }
 
 impl Access {

@@ -11,8 +11,8 @@ use crate::kind::{
 };
 use crate::recipients;
 use crate::smart_host;
-use crate::target::{Host, Target, TlsPolicy, target_body};
-use crate::validate::{bounded, parse_domain, parse_host, parse_label, parse_network};
+use crate::target::{Host, Target, TlsPolicy, parse_next_hop, target_body};
+use crate::validate::{bounded, parse_domain, parse_label, parse_network};
 use crate::wildcard::{EVERY_DOMAIN, parse_declared};
 
 /// Targets of one domain.
@@ -242,7 +242,7 @@ fn parse_target(spec: &TargetSpec, namespace: &str, habitat: Habitat) -> Result<
         (None, Some(service), Habitat::Kubernetes) => {
             Host::Name(format!("{}.{namespace}.svc", parse_label(&service.name)?))
         }
-        (Some(host), None, _) => parse_host(host)?,
+        (Some(host), None, _) => parse_next_hop(host)?,
         (None, None, _) => return Err("host is missing; write host: NAME".into()),
     };
     let tls = match spec.tls {

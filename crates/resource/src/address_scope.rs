@@ -1,0 +1,154 @@
+//! Which addresses are public, private, or never to be called.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+/// Where clouds tell a machine who it is, and with what it logs in, at addresses that are not link-local: Azure, Alibaba Cloud, Oracle's
+/// older cloud, AWS and Google.
+const METADATA: [IpAddr; 5] = [
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// What an address is, as far as it matters here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressScope {
+    /// Anybody's.
+    Public,
+    /// Of this machine or of the networks around it.
+    Private,
+    /// Link-local, of a cloud's metadata, or no host's.
+    Never,
+}
+
+/// Classifies an address. IPv4 inside IPv6 counts as the address that it leads to.
+pub fn address_scope(ip: IpAddr) -> AddressScope {
+    let ip = ip.to_canonical();
+    if METADATA.contains(&ip) {
+        return AddressScope::Never;
+    }
+    match ip {
+        IpAddr::V4(ip) => scope_v4(ip),
+        IpAddr::V6(ip) => {
+            scope_v6(ip).max(within(ip).map_or(AddressScope::Public, |ip| address_scope(ip.into())))
+        }
+    }
+}
+
+fn scope_v4(ip: Ipv4Addr) -> AddressScope {
+    match ip.octets() {
+        // "This network", and what is reserved or no single host's (RFC 6890).
+        [0, ..] | [224..=255, ..] => AddressScope::Never,
+        _ if ip.is_link_local() => AddressScope::Never,
+        _ if ip.is_loopback() || ip.is_private() => AddressScope::Private,
+        // Between a provider and its customers, for protocols, and for benchmarks (RFC 6890).
+        [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] => AddressScope::Private,
+        _ => AddressScope::Public,
+    }
+}
+
+fn scope_v6(ip: Ipv6Addr) -> AddressScope {
+    match ip.segments() {
+        _ if ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local() => {
+            AddressScope::Never
+        }
+        _ if ip.is_loopback() || ip.is_unique_local() => AddressScope::Private,
+        // Site-local, which unique local ones replaced, and a network's own translation to IPv4.
+        [0xfec0..=0xfeff, ..] | [0x64, 0xff9b, 1, ..] => AddressScope::Private,
+        _ => AddressScope::Public,
+    }
+}
+
+/// The IPv4 address that an IPv6 address leads to: by NAT64, by 6to4, or in the old compatible form.
+fn within(ip: Ipv6Addr) -> Option<Ipv4Addr> {
+    let of = |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
+    match ip.segments() {
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => Some(of(high, low)),
+        [0x2002, high, low, ..] => Some(of(high, low)),
+        // `::` and `::1` are themselves.
+        [0, 0, 0, 0, 0, 0, high @ 1..=0xffff, low] => Some(of(high, low)),
+        _ => None,
+    }
+}
+
+/// Why mail servers at an address are not connected to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForbiddenAddress {
+    /// See [`AddressScope::Never`].
+    Never(IpAddr),
+    /// It is private, and the RelayCluster restricts those.
+    Private(IpAddr),
+}
+
+impl fmt::Display for ForbiddenAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ForbiddenAddress::Never(ip) => write!(
+                f,
+                "{ip} is link-local, reserved or a cloud's metadata service, and is never connected to; use another host"
+            ),
+            ForbiddenAddress::Private(ip) => write!(
+                f,
+                "{ip} is a private address; use another host, or add its network to access.nextHopNetworks of the RelayCluster"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for ForbiddenAddress {}
+
+/// The address guard for SMTP. `private`: the private networks that are allowed; `None`: all.
+///
+/// # Errors
+/// The address must not be connected to.
+pub fn check_next_hop(ip: IpAddr, private: Option<&[IpNet]>) -> Result<(), ForbiddenAddress> {
+    let ip = match ip.to_canonical() {
+        // Linux connects to loopback for these.
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    let is_listed = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&ip));
+    match address_scope(ip) {
+        AddressScope::Public => Ok(()),
+        AddressScope::Private if private.is_none_or(is_listed) => Ok(()),
+        AddressScope::Private => Err(ForbiddenAddress::Private(ip)),
+        AddressScope::Never => Err(ForbiddenAddress::Never(ip)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_next_hops_can_be_restricted_and_metadata_is_never_allowed() {
+        let listed = ["10.1.0.0/16", "169.254.0.0/16"].map(|text| text.parse().unwrap());
+        // Allowed without a restriction, with `listed`, and with an empty list.
+        for (address, expected) in [
+            ("203.0.114.1", [true, true, true]),
+            ("10.1.2.3", [true, true, false]),
+            ("::ffff:10.1.2.3", [true, true, false]),
+            ("10.2.0.1", [true, false, false]),
+            ("127.0.0.1", [true, false, false]),
+            ("0.0.0.0", [true, false, false]),
+            ("fd12::1", [true, false, false]),
+            ("169.254.169.254", [false; 3]),
+            ("::ffff:169.254.169.254", [false; 3]),
+            ("64:ff9b::a9fe:a9fe", [false; 3]),
+            ("168.63.129.16", [false; 3]),
+            ("fd00:ec2::254", [false; 3]),
+            ("fe80::1", [false; 3]),
+        ] {
+            let ip = address.parse().unwrap();
+            let restrictions: [Option<&[IpNet]>; 3] = [None, Some(&listed), Some(&[])];
+            let allowed = restrictions.map(|private| check_next_hop(ip, private).is_ok());
+            assert_eq!(allowed, expected, "{address}");
+        }
+    }
+}
