@@ -165,6 +165,11 @@ impl Connection {
         })
     }
 
+    /// See `Session::noise`. Tenants must not see it.
+    pub(crate) fn noise(&self) -> Option<&str> {
+        self.session.noise()
+    }
+
     /// What the host offers.
     pub(crate) fn offered(&self) -> &Extensions {
         self.session.extensions()

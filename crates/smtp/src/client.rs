@@ -310,6 +310,11 @@ impl Session {
         true
     }
 
+    /// The start of the first line since the last reply that was not SMTP, escaped. For the administrator's log only.
+    pub fn noise(&self) -> Option<&str> {
+        self.noise.as_deref()
+    }
+
     /// A warning, a banner, another protocol. A greeting that is to follow comes soon.
     fn hear_noise(&mut self, line: &[u8]) {
         if self.noise.is_none() && !line.is_empty() {
@@ -398,8 +403,9 @@ impl Session {
             return;
         }
         let stage = self.stage();
-        if let Some(noise) = self.noise.take() {
-            text += &format!("; it said \"{noise}\", which is no SMTP reply");
+        // Not the line itself: tenants read this text, and may have pointed us at any service.
+        if self.noise.is_some() {
+            text += "; it sent a line that is not SMTP";
         }
         self.end(Failure {
             stage,

@@ -100,6 +100,9 @@ impl Worker {
                 Event::StartTls => connection = connection.secure(tls).await.map_err(failed)?,
                 Event::Broken(failure) => {
                     tracing::debug!(hop = %hop.address, text = failure.text, stage = ?failure.stage, "no SMTP session");
+                    if let Some(banner) = connection.noise() {
+                        tracing::info!(hop = %hop.address, banner, "the next hop does not speak SMTP");
+                    }
                     connection.flush().await;
                     let mut result = Box::new(connection.at(start).refused(&failure));
                     if connection.broke_by_certificate(&failure) {
