@@ -219,7 +219,7 @@ impl<'a> Compiler<'a> {
         }
         self.accounts(documents);
         self.sinks(documents);
-        self.return_paths(documents);
+        self.named_domains(documents);
         self.compiled.credentials.sort();
         self.compiled.credentials.dedup();
         self.compiled.documents.sort_by(|a, b| a.key.cmp(&b.key));

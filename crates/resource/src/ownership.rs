@@ -8,12 +8,13 @@
 use std::collections::{BTreeMap, HashMap};
 
 use ipnet::IpNet;
+use mail::Mailbox;
 
 use crate::document::sha256;
 use crate::kind::{Access, DomainOwnership, NamespacesFrom, RelayDomainSpec};
 use crate::return_path;
-use crate::validate::parse_network;
-use crate::wildcard::{EVERY_DOMAIN, apex, parse_declared};
+use crate::validate::{parse_address, parse_network};
+use crate::wildcard::{EVERY_DOMAIN, apex, owning_declarations, parse_declared};
 
 /// The label in front of a domain where its owner agrees to a claim.
 pub const CHALLENGE_LABEL: &str = "_postroad-challenge";
@@ -237,6 +238,15 @@ pub fn judge(cluster: Cluster<'_>, claims: &[Claim<'_>]) -> Vec<Result<(), Refus
                 .next()
                 .map_or(Ok(()), Err),
         }?;
+        // Only an older claim counts here, or any tenant could get this one refused. Delivery nodes check all.
+        let is_foreign = |declared: &str| {
+            let holder = *holders.get(declared)?;
+            Some(claims[holder].namespace != claims[n].namespace && age(holder) < age(n))
+        };
+        if let Some((field, text)) = foreign_sender(claims[n].spec, is_foreign) {
+            let text = format!("{field}: {text}");
+            return Err(Refusal::Invalid { text });
+        }
         let holds = |declared: &str| {
             holders
                 .get(declared)
@@ -247,6 +257,25 @@ pub fn judge(cluster: Cluster<'_>, claims: &[Claim<'_>]) -> Vec<Result<(), Refus
         })
     };
     standing.iter().enumerate().map(answer).collect()
+}
+
+/// The field and the error of a smart host whose `sender` is in another tenant's domain.
+/// `is_foreign` says that of a declaration, or gives `None` if nobody has declared it.
+pub(crate) fn foreign_sender(
+    spec: &RelayDomainSpec,
+    is_foreign: impl Fn(&str) -> Option<bool>,
+) -> Option<(String, String)> {
+    let mut hosts = spec.outbound.as_ref()?.smart_hosts.iter().enumerate();
+    hosts.find_map(|(n, host)| {
+        let sender = parse_address(host.sender.as_deref()?).ok()?;
+        let domain = Mailbox::parse(&sender, true).ok()?.destination();
+        let nearest = owning_declarations(domain.as_str()).find_map(|one| is_foreign(&one));
+        nearest?.then(|| {
+            let text =
+                format!("{sender} is in a domain of another namespace; use an address of your own");
+            (format!("spec.outbound.smartHosts[{n}].sender"), text)
+        })
+    })
 }
 
 /// The domain, when the claim may compete for it.

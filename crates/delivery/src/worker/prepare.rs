@@ -12,6 +12,7 @@ use crate::attempt::{At, Work};
 use crate::body::Body;
 use crate::connection::Connection;
 use crate::form::Form;
+use crate::guard;
 
 /// One transaction's worth.
 pub(super) struct Prepared {
@@ -38,6 +39,15 @@ impl Worker {
             ..At::default().deferred(enhanced, text)
         };
         let unread = |text: String| hold("4.3.0", &text);
+        let catalog = self.parts.configured.catalog.borrow().clone();
+        let foreign =
+            catalog.and_then(|all| guard::foreign_sender(&all, &connection.hop, work.tenant()));
+        if let Some(sender) = foreign {
+            let text = format!(
+                "the smart host's sender {sender} is in a domain of another tenant; change it in the RelayDomain"
+            );
+            return Err(hold("4.3.5", &text));
+        }
         // Who takes mail from one address only signs for that address.
         let address = connection.hop.sender.as_deref();
         let signed = match address {

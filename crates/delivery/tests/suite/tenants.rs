@@ -87,6 +87,35 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
 }
 
 #[tokio::test]
+async fn mail_waits_while_the_smart_hosts_sender_is_another_tenants() {
+    let mut world = World::new().await;
+    let provider = world.remote("one.test", good).await;
+    // Applied one by one, so no check saw both.
+    let mut documents = Documents::default();
+    for text in [
+        with_smart_host(", sender: ceo@bank.example").replace("PORT", &world.port.to_string()),
+        resource(
+            "RelayDomain",
+            "bank",
+            "bank",
+            "domain: bank.example, inbound: {}",
+        ),
+    ] {
+        let compiled = resource::compile_dir(vec![("t.yaml".into(), text)]).unwrap();
+        let all = compiled.documents.into_iter();
+        assert_eq!(documents.take(all.map(|one| (one.key, one.body)), []), []);
+    }
+    world.catalog = documents.catalog(&Catalog::default());
+    let node = world.node(world.config()).await;
+    let id = world.queue.append("d.test", &["a"], BODY);
+    let results = world.queue.results(id, 0).await;
+    assert_eq!(verdicts(&results), [Deferred]);
+    assert!(results[0].text.contains("another tenant"), "{results:?}");
+    assert_eq!(provider.count("MAIL"), 0);
+    node.leave().await;
+}
+
+#[tokio::test]
 async fn a_restriction_of_private_addresses_spares_only_the_pools_smart_hosts() {
     let cluster = resource(
         "RelayCluster",

@@ -1,11 +1,11 @@
 //! The EventSinks and return paths of a directory.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use super::Compiler;
 use crate::document::DocumentKey;
 use crate::kind::DEFAULT_NAMESPACE;
-use crate::ownership::{Cluster, NAMESPACE_NAME_LABEL, admits};
+use crate::ownership::{Cluster, NAMESPACE_NAME_LABEL, admits, foreign_sender};
 use crate::parse::{Document, Resource};
 use crate::sink::SinkSecrets;
 use crate::wildcard::parse_declared;
@@ -70,22 +70,26 @@ impl Compiler<'_> {
         }
     }
 
-    pub(super) fn return_paths(&mut self, documents: &[Document]) {
+    /// Checks the fields of RelayDomains that name further domains: return paths and smart hosts' senders.
+    pub(super) fn named_domains(&mut self, documents: &[Document]) {
         let domains = documents
             .iter()
             .filter_map(|document| match &document.resource {
                 Resource::RelayDomain(spec) => Some((document, spec)),
                 _ => None,
             });
-        let held: HashSet<(&str, String)> = domains
+        let holders: HashMap<String, &str> = domains
             .clone()
             .filter_map(|(document, spec)| {
-                Some((document.tenant.as_str(), parse_declared(&spec.domain).ok()?))
+                Some((parse_declared(&spec.domain).ok()?, document.tenant.as_str()))
             })
             .collect();
         for (document, spec) in domains {
-            let holds =
-                |declared: &str| held.contains(&(document.tenant.as_str(), declared.to_owned()));
+            let is_foreign = |declared: &str| Some(*holders.get(declared)? != document.tenant);
+            if let Some((field, text)) = foreign_sender(spec, is_foreign) {
+                self.problems.push(document.place.problem(field, text));
+            }
+            let holds = |declared: &str| is_foreign(declared) == Some(false);
             if let Err(text) = return_path::check(spec, holds) {
                 self.problems
                     .push(document.place.problem(return_path::FIELD, text));

@@ -25,7 +25,8 @@ pub struct SmartHostSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<SmartHostAuth>,
     /// The address that all mail to this host is sent from, for providers that take mail from the account's own address only: it replaces
-    /// the author's in From and in the envelope, and the author moves to Reply-To. Absent: mail is sent as it is.
+    /// the author's in From and in the envelope, and the author moves to Reply-To. In a RelayDomain it cannot be in another
+    /// namespace's domain. Absent: mail is sent as it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::address"))]
     pub sender: Option<String>,

@@ -1,5 +1,7 @@
 //! What a tenant may not declare.
 
+use std::collections::BTreeMap;
+
 use resource::{Accepted, Access, Claim, Cluster, RelayDomainSpec, judge, load_dir};
 use serde_json::json;
 
@@ -13,6 +15,55 @@ fn resource(kind: &str, namespace: &str, spec: &str) -> String {
 fn problems(text: String) -> String {
     let loaded = load_dir(vec![("t.yaml".into(), text)]);
     loaded.err().map(|all| all.to_string()).unwrap_or_default()
+}
+
+#[test]
+fn a_smart_hosts_sender_is_not_in_another_tenants_domain() {
+    for (sender, is_refused) in [
+        ("ceo@a.example", true),
+        ("ceo@EU.A.example", true),
+        ("app@b.a.example", false),
+        ("app@provider.example", false),
+    ] {
+        let own = format!(
+            "domain: b.a.example, outbound: {{smartHosts: [{{host: h.test, sender: {sender}}}]}}"
+        );
+        let other = resource("RelayDomain", "a", "domain: a.example, inbound: {}");
+        let found = problems(other + &resource("RelayDomain", "b", &own));
+        let text = "spec.outbound.smartHosts[0].sender";
+        assert_eq!(
+            (found.contains(text), found.is_empty()),
+            (is_refused, !is_refused),
+            "{found}"
+        );
+    }
+}
+
+#[test]
+fn on_kubernetes_only_an_older_domain_gets_such_a_sender_refused() {
+    let spec = |json| serde_json::from_value::<RelayDomainSpec>(json).unwrap();
+    let hosts = json!([{"host": "h.test", "sender": "ceo@a.example"}]);
+    let a = spec(json!({"domain": "a.example", "inbound": {}}));
+    let b = spec(json!({"domain": "b.example", "outbound": {"smartHosts": hosts}}));
+    let access = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
+    let access: Access = serde_json::from_value(access).unwrap();
+    let labels = BTreeMap::new();
+    let claim = |namespace, created, spec| Claim {
+        namespace,
+        name: "x",
+        created,
+        labels: &labels,
+        spec,
+        proven: false,
+    };
+    let cluster = Cluster {
+        namespace: "mail",
+        access: &access,
+    };
+    for (created, is_accepted) in [(1, false), (3, true)] {
+        let judged = judge(cluster, &[claim("a", created, &a), claim("b", 2, &b)]);
+        assert_eq!((judged[0].is_ok(), judged[1].is_ok()), (true, is_accepted));
+    }
 }
 
 #[test]
