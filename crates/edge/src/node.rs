@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use mail::{AddressDetail, Domain, Host, Mailbox};
+use mail::{AddressDetail, Domain, Host, Mailbox, RelayMark};
 use policy::{HourlyLimits, Offer};
 use resource::{Catalog, ClientAddress, EdgeSettings, ListenerSettings, ProxyNetworks, TlsMode};
 use sasl::Mechanism;
@@ -196,6 +196,7 @@ impl Node {
         if !self.appender.knows_parts() {
             config.withheld.push("DSN");
         }
+        config.mark = Some(RelayMark::new(self.appender.queue.view().cluster_id()));
         config.refuse_early_talkers = !settings.greeting_pause.is_zero();
         Arc::new(config)
     }

@@ -19,6 +19,7 @@ pub mod header;
 pub mod limits;
 mod mbox;
 pub mod notify;
+mod relay_mark;
 mod reply;
 mod shown;
 pub mod submission;
@@ -31,6 +32,7 @@ pub use domain::{Destination, Domain, Host};
 pub use envelope::Envelope;
 pub use mbox::is_mbox_line;
 pub use notify::{MessageDsn, Notify, RecipientDsn, Returned};
+pub use relay_mark::RelayMark;
 pub use reply::{EnhancedCode, Reply, ReplyError, ReplyLine, ReplyParser};
 pub use shown::AddressDetail;
 

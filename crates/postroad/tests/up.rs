@@ -7,6 +7,8 @@ mod accounts;
 mod commands;
 mod configuration;
 mod history;
+#[path = "up/looped.rs"]
+mod looped;
 mod manuals;
 #[path = "up/proxied.rs"]
 mod proxied;

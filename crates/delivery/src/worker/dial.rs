@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use mail::RelayMark;
 use mail::code::report::TLS_FAILED;
 use proto::v1;
 use resource::TlsPolicy;
@@ -147,6 +148,8 @@ impl Worker {
             true => NextHop::Mx,
             false => NextHop::Declared,
         };
+        let login = login.and_then(|login| login.with.clone());
+        let cluster = self.parts.queue.view();
         Config {
             timeouts,
             tls,
@@ -154,7 +157,11 @@ impl Worker {
             lmtp: hop.lmtp,
             chunking: self.parts.habits.may_chunk(hop.address, now()),
             pipelining: !self.next_hop.speaks_one_by_one(now()),
-            login: login.and_then(|login| login.with.clone()),
+            // After a login, only the account's rights count at our edge.
+            own_mark: login
+                .is_none()
+                .then(|| RelayMark::new(cluster.cluster_id())),
+            login,
             nonce: format!("{:032x}", rand::random::<u128>()),
             ..Config::new(self.parts.configured.hello())
         }

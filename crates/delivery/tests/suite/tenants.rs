@@ -146,3 +146,44 @@ async fn a_restriction_of_private_addresses_spares_only_the_pools_smart_hosts() 
         node.leave().await;
     }
 }
+
+#[tokio::test]
+async fn no_route_leads_into_our_own_relay_and_another_postroad_gets_its_mail() {
+    // The first is the cluster id of the fake queue. An edge that is starting has none.
+    let clusters = [
+        (vec![9; 16], Deferred),
+        (Vec::new(), Deferred),
+        (vec![1; 16], Delivered),
+    ];
+    let target = "domain: d.test, inbound: {targets: [{host: one.test, port: PORT}]}";
+    let routes = [
+        (String::new(), "EHLO"),
+        (with_smart_host(""), "EHLO"),
+        (with_smart_host(""), "HELO"),
+        (resource("RelayDomain", "default", "d", target), "EHLO"),
+    ];
+    for (cluster_id, verdict) in clusters {
+        for (route, known_verb) in routes.clone() {
+            let mut world = World::new().await;
+            world.declare(&route);
+            world.mx("d.test", &[(10, "one.test")]);
+            let mark = mail::RelayMark::new(&cluster_id);
+            let hello = format!("250 one.test greets relay.test {}", mark.as_str());
+            let script = move |verb: &str, _: usize| match verb {
+                _ if verb == known_verb => say(&hello),
+                "EHLO" => say("502 unknown command"),
+                _ => Action::Good,
+            };
+            let server = world.remote("one.test", script).await;
+            let node = world.node(world.config()).await;
+            let id = world.queue.append("d.test", &["a"], BODY);
+            let results = world.queue.results(id, 0).await;
+            assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
+            if verdict == Deferred {
+                assert_eq!(results[0].enhanced, "4.4.6", "{route}");
+                assert_eq!(server.count("MAIL"), 0, "{route}");
+            }
+            node.leave().await;
+        }
+    }
+}

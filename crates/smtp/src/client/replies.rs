@@ -23,6 +23,7 @@ impl Session {
         self.await_reply();
         match step {
             Step::Greeting => self.greeted(reply),
+            Step::Ehlo | Step::Helo if self.is_own_relay(&reply) => self.loops_back(),
             Step::Ehlo => self.hello(reply),
             Step::StartTls => self.starttls_reply(reply),
             Step::Auth => self.login_reply(reply),
@@ -76,6 +77,24 @@ impl Session {
             return self.send_commands();
         }
         self.end(self.refusal(reply, Stage::Hello));
+    }
+
+    fn is_own_relay(&self, reply: &Reply) -> bool {
+        let own_mark = self.config.own_mark.as_ref();
+        own_mark.is_some_and(|mark| mark.is_in(reply))
+    }
+
+    /// The mail waits, because a route is wrong and can be corrected.
+    fn loops_back(&mut self) {
+        self.end(Failure {
+            stage: Stage::Hello,
+            verdict: Verdict::Deferred,
+            about: About::Session,
+            reply: None,
+            // RFC 3463 X.4.6: routing loop detected.
+            enhanced: mail::EnhancedCode::new(4, 4, 6),
+            text: "the next hop is this relay itself, or a Postroad that is still starting; correct the smart host, target or MX record that leads here".into(),
+        });
     }
 
     fn must_not_go_on(&self) -> bool {

@@ -29,6 +29,8 @@ pub struct Config {
     pub login: Option<Credentials>,
     /// For the login, by chance and new for each connection: printable ASCII without a comma.
     pub nonce: String,
+    /// The session ends if the server shows this mark: it is our own relay, which would give the mail the rights of our address.
+    pub own_mark: Option<mail::RelayMark>,
     /// How long each step may take.
     pub timeouts: Timeouts,
 }
@@ -57,6 +59,7 @@ impl Config {
             tls: Tls::Off,
             login: None,
             nonce: String::new(),
+            own_mark: None,
             timeouts: Timeouts::default(),
         }
     }

@@ -43,6 +43,8 @@ pub struct Config {
     pub auth: AuthOffer,
     /// Keywords of other extensions that are not offered.
     pub withheld: Vec<&'static str>,
+    /// Shown in the replies to EHLO and HELO, so that our own delivery nodes do not send to us.
+    pub mark: Option<mail::RelayMark>,
 }
 
 /// What a listener does about STARTTLS (RFC 3207).
@@ -86,6 +88,7 @@ impl Config {
             starttls: StartTls::Off,
             auth: AuthOffer::default(),
             withheld: Vec::new(),
+            mark: None,
         }
     }
 }

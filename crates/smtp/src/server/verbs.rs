@@ -89,6 +89,10 @@ impl Session {
     /// RFC 5321 4.1.4: EHLO in the middle of a session resets as RSET does.
     fn hello(&mut self, name: String, extended: bool) {
         self.forget();
+        let greeted = match &self.config.mark {
+            Some(mark) => format!("{name} {}", mark.as_str()),
+            None => name.clone(),
+        };
         let reply = match extended {
             true => {
                 let starttls = self.config.starttls != StartTls::Off && !self.tls;
@@ -97,7 +101,7 @@ impl Session {
                 let mechanisms = self.mechanisms();
                 extension::offer(
                     &self.config.host,
-                    &name,
+                    &greeted,
                     size,
                     starttls,
                     mechanisms,
@@ -105,7 +109,7 @@ impl Session {
                     withheld,
                 )
             }
-            false => Reply::new(250, None, format!("{} greets {name}", self.config.host)),
+            false => Reply::new(250, None, format!("{} greets {greeted}", self.config.host)),
         };
         self.hello = Some(Hello { name, extended });
         self.idle(reply);

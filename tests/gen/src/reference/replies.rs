@@ -40,7 +40,7 @@ pub fn page() -> String {
         row("220", "HOST ESMTP", "The connection"),
         row(
             "250",
-            "HOST greets CLIENT",
+            "HOST greets CLIENT (relay ID)",
             "EHLO and HELO; after EHLO a line for each extension",
         ),
     ];
