@@ -38,6 +38,7 @@ fn account_of(
         issuer: &issuer.issuer,
         audience: AUDIENCE,
         now,
+        lifetime_max: catalog.token_lifetime_max().as_secs(),
     };
     let subject = token::verify(token, &issuer.keys, wanted);
     let subject = subject.map_err(|fault| format!("the token cannot be used: {fault}"))?;

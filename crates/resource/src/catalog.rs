@@ -118,6 +118,8 @@ pub struct Catalog {
     pub(crate) removed: Removed,
     /// The private networks in which next hops may be; `None`: all.
     pub(crate) next_hop_networks: Option<Vec<IpNet>>,
+    /// `None`: the default.
+    pub(crate) token_lifetime_max: Option<Duration>,
     /// Who logs in.
     pub(crate) accounts: Accounts,
     pub(crate) token_issuer: Option<TokenIssuer>,

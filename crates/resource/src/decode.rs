@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use mail::{AddressDetail, Mailbox};
@@ -39,6 +40,7 @@ pub(crate) struct Cluster {
     pub sink_networks: Vec<IpNet>,
     pub pacing: Arc<Pacing>,
     pub next_hop_networks: Option<Vec<IpNet>>,
+    pub token_lifetime_max: Option<Duration>,
 }
 
 #[derive(Clone, Debug)]
@@ -154,6 +156,9 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
                     .collect()
             })
             .transpose()?,
+        token_lifetime_max: body
+            .max_token_lifetime_seconds
+            .map(|seconds| Duration::from_secs(seconds.into())),
     })
 }
 

@@ -210,6 +210,7 @@ impl Documents {
             catalog.sink_networks = cluster.sink_networks.clone();
             catalog.pacing = cluster.pacing.clone();
             catalog.next_hop_networks = cluster.next_hop_networks.clone();
+            catalog.token_lifetime_max = cluster.token_lifetime_max;
         }
         catalog.token_issuer = self.issuers.values().next().cloned();
         let mut declared = Declarations::default();

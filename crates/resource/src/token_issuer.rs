@@ -1,12 +1,16 @@
 //! Who issues the tokens of ServiceAccounts, with which pods log in.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use token::Keys;
 
 use crate::catalog::Catalog;
 use crate::document::{Audience, Document, DocumentKey, DocumentKind, TokenIssuerBody};
 use crate::encode::{Fault, Named};
+
+/// Kubernetes renews a pod's token after a day at the latest, so no pod needs a longer one.
+const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(86_400);
 
 /// Who issues tokens, and what it signs them with.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +57,11 @@ pub(crate) fn of_body(body: TokenIssuerBody) -> Result<TokenIssuer, String> {
 }
 
 impl Catalog {
+    /// Tokens that were issued for longer are refused.
+    pub fn token_lifetime_max(&self) -> Duration {
+        self.token_lifetime_max.unwrap_or(TOKEN_LIFETIME_DEFAULT)
+    }
+
     /// Who issues the tokens with which ServiceAccounts log in; `None`: they cannot.
     pub fn token_issuer(&self) -> Option<&TokenIssuer> {
         self.token_issuer.as_ref()

@@ -50,6 +50,11 @@ pub enum Fault {
     /// Its time has not come.
     #[error("it is not valid yet")]
     Early,
+    /// It was issued for longer than [`Wanted::lifetime_max`], which this is.
+    #[error(
+        "it is valid for more than {0} seconds; lower its expirationSeconds, or raise access.maxTokenLifetimeSeconds of the RelayCluster"
+    )]
+    TooLongLived(u64),
 }
 
 /// What a token must be to be taken.
@@ -61,6 +66,8 @@ pub struct Wanted<'a> {
     pub audience: &'a str,
     /// Seconds since 1970.
     pub now: u64,
+    /// Seconds from a token's issue to its expiry at most. Nobody tells us when its pod is deleted.
+    pub lifetime_max: u64,
 }
 
 #[derive(Deserialize)]
@@ -77,6 +84,7 @@ struct Claims {
     exp: u64,
     #[serde(default)]
     nbf: u64,
+    iat: Option<u64>,
 }
 
 /// RFC 7519 section 4.1.3: a list, or one alone.
@@ -116,11 +124,16 @@ pub fn verify(token: &str, keys: &Keys, wanted: Wanted<'_>) -> Result<String, Fa
         &signature,
     )?;
     let claims: Claims = part(claims)?;
+    let issued = claims.iat.unwrap_or(wanted.now).min(wanted.now);
+    let lifetime = claims.exp.saturating_sub(issued);
     match () {
         () if claims.iss != wanted.issuer => Err(Fault::Issuer),
         () if !claims.aud.has(wanted.audience) => Err(Fault::Audience),
         () if claims.exp.saturating_add(SKEW) <= wanted.now => Err(Fault::Expired),
         () if claims.nbf > wanted.now.saturating_add(SKEW) => Err(Fault::Early),
+        () if lifetime > wanted.lifetime_max.saturating_add(SKEW) => {
+            Err(Fault::TooLongLived(wanted.lifetime_max))
+        }
         () => Ok(claims.sub),
     }
 }

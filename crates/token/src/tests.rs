@@ -12,6 +12,7 @@ use super::*;
 const ISSUER: &str = "https://kubernetes.default.svc";
 const SUBJECT: &str = "system:serviceaccount:shop:web";
 const NOW: u64 = 1_800_000_000;
+const DAY: u64 = 86_400;
 
 enum Signer {
     Rsa(RsaKeyPair),
@@ -82,6 +83,7 @@ fn checked(keys: &Keys, token: &str) -> Result<String, Fault> {
         issuer: ISSUER,
         audience: "postroad",
         now: NOW,
+        lifetime_max: DAY,
     };
     verify(token, keys, wanted)
 }
@@ -165,5 +167,24 @@ fn a_subject_names_a_service_account_whole_or_not_at_all() {
         "system:serviceaccount:a:b:c",
     ] {
         assert_eq!(ServiceAccount::of_subject(other), None, "{other}");
+    }
+}
+
+#[test]
+fn a_token_that_was_issued_for_too_long_is_refused_from_the_start() {
+    let signer = Signer::p256();
+    let keys = Keys::parse(&json!({"keys": [signer.published("k")]}).to_string()).unwrap();
+    let too_long = Err(Fault::TooLongLived(DAY));
+    for (issued, expires, expected) in [
+        (Some(NOW), NOW + DAY, Ok(SUBJECT.to_owned())),
+        (Some(NOW), NOW + 2 * DAY, too_long.clone()),
+        (Some(NOW - 365 * DAY), NOW + 600, too_long.clone()),
+        (Some(NOW + 365 * DAY), NOW + 366 * DAY, too_long.clone()),
+        (None, NOW + 2 * DAY, too_long),
+    ] {
+        let mut claims = claims();
+        (claims["iat"], claims["exp"]) = (json!(issued), json!(expires));
+        let token = signer.token(&json!({"alg": "ES256", "kid": "k"}), &claims);
+        assert_eq!(checked(&keys, &token), expected, "{claims}");
     }
 }

@@ -43,6 +43,9 @@ pub struct ClusterBody {
     /// Private networks in which next hops may be; absent: all.
     #[prost(message, optional, tag = "12")]
     pub next_hop_networks: Option<NetworksBody>,
+    /// Tokens that were issued for longer are refused; absent: the default.
+    #[prost(uint32, optional, tag = "13")]
+    pub max_token_lifetime_seconds: Option<u32>,
 }
 
 /// A list of networks that differs from an absent one when it is empty.

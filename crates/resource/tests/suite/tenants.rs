@@ -98,3 +98,14 @@ fn a_sender_that_is_still_declared_does_not_prolong_a_removed_wildcards_key() {
         assert_eq!(may_sign, is_signed, "{sender_domain} at {at_ms}");
     }
 }
+
+#[test]
+fn the_lifetime_of_tokens_is_a_day_unless_the_cluster_sets_it() {
+    let cluster = |access: &str| resource("RelayCluster", "mail", &format!("access: {{{access}}}"));
+    for (access, seconds) in [("", 86_400), ("maxTokenLifetimeSeconds: 3600", 3600)] {
+        let catalog = load_dir(vec![("t.yaml".into(), cluster(access))]).unwrap();
+        assert_eq!(catalog.token_lifetime_max().as_secs(), seconds);
+    }
+    let found = problems(cluster("maxTokenLifetimeSeconds: 599"));
+    assert!(found.contains("maxTokenLifetimeSeconds"), "{found}");
+}

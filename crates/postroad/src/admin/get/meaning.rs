@@ -273,6 +273,7 @@ fn cluster(body: ClusterBody) -> Value {
     let next_hop_networks = body.next_hop_networks.map(|list| list.networks);
     json!({ "says": says, "body": {
         "next_hop_networks": next_hop_networks,
+        "max_token_lifetime_seconds": body.max_token_lifetime_seconds,
         "events": events, "suppression": suppression, "sink_networks": body.sink_networks, "pacing": pacing,
         "hostname": body.hostname, "log_addresses": addresses, "resolvers": body.resolvers, "retry": {
         "first_seconds": retry.first_seconds, "max_seconds": retry.max_seconds,

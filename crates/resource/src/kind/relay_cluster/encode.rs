@@ -25,6 +25,10 @@ const EVENT_DAYS_MAX: u32 = 400;
 const EVENT_SHARE_MAX: u32 = 50;
 /// Days of an automatic suppression: addresses change owners within ten years.
 const SUPPRESSION_DAYS_MAX: u32 = 3650;
+/// Seconds: Kubernetes issues no token for less than ten minutes.
+const TOKEN_LIFETIME_SECONDS_MIN: u32 = 600;
+/// Seconds: ten years, as good as no limit.
+const TOKEN_LIFETIME_SECONDS_MAX: u32 = 315_360_000;
 
 /// A RelayCluster's document.
 ///
@@ -102,6 +106,15 @@ pub fn relay_cluster(of: Named<'_>, spec: &RelayClusterSpec) -> Result<Document,
             networks: networks.iter().map(ToString::to_string).collect(),
         }
     });
+    let max_token_lifetime_seconds = spec.access.max_token_lifetime_seconds;
+    if let Some(seconds) = max_token_lifetime_seconds {
+        let seconds = bounded(
+            seconds,
+            TOKEN_LIFETIME_SECONDS_MIN,
+            TOKEN_LIFETIME_SECONDS_MAX,
+        );
+        check.value("spec.access.maxTokenLifetimeSeconds", seconds);
+    }
     let pacing = (!is_default(&spec.pacing))
         .then(|| pacing_body(&mut check, &spec.pacing, &Pacing::default()));
     let body = ClusterBody {
@@ -132,6 +145,7 @@ pub fn relay_cluster(of: Named<'_>, spec: &RelayClusterSpec) -> Result<Document,
         sink_networks: sink_networks.iter().map(ToString::to_string).collect(),
         pacing,
         next_hop_networks,
+        max_token_lifetime_seconds,
     };
     let key = DocumentKey::new(DocumentKind::RelayCluster, of.namespace, of.name);
     check.document(Some(Document::of(key, of.generation, Audience::All, &body)))

@@ -225,6 +225,11 @@ pub struct Access {
         schemars(schema_with = "crate::schema::networks::<64>")
     )]
     pub next_hop_networks: Option<Vec<String>>,
+    /// A ServiceAccount token that was issued for longer cannot log in, seconds. A token outlives its pod by at most this time.
+    /// Absent: 86400.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "kube", schemars(range(min = 600, max = 315_360_000)))]
+    pub max_token_lifetime_seconds: Option<u32>,
 }
 
 impl Access {
