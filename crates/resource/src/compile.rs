@@ -185,6 +185,7 @@ pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, Invalid
         problems,
         compiled: Compiled::default(),
         cluster: None,
+        bounds_networks: false,
         signed: HashSet::new(),
         senders: Vec::new(),
     };
@@ -196,6 +197,8 @@ struct Compiler<'a> {
     compiled: Compiled,
     /// The RelayCluster and its namespace, when one was declared: it binds as on Kubernetes.
     cluster: Option<(&'a str, &'a RelayClusterSpec)>,
+    /// It has `access.networks`, even an empty one.
+    bounds_networks: bool,
     /// Tenants' domains that name keys of their own.
     signed: HashSet<(&'a str, String)>,
     /// Tenants, and domains that accounts of theirs send from.
@@ -271,6 +274,7 @@ impl<'a> Compiler<'a> {
         match &document.resource {
             Resource::RelayCluster(spec) => {
                 self.cluster = Some((&document.tenant, spec));
+                self.bounds_networks = place.is_written(&["spec", "access", "networks"]);
                 if spec.access.ownership() == DomainOwnership::DNS {
                     let text = "only the operator asks the DNS who owns a domain; write `domainOwnership: Trust`";
                     self.problems
@@ -454,6 +458,9 @@ impl<'a> Compiler<'a> {
         if spec.domain == EVERY_DOMAIN && document.tenant != namespace {
             let namespace = document.tenant.clone();
             return vec![Refusal::EveryDomain { namespace }];
+        }
+        if !self.bounds_networks && document.tenant == namespace {
+            return Vec::new();
         }
         let bound: Vec<IpNet> = access
             .networks

@@ -82,6 +82,13 @@ impl Place {
         }
         at.is_some_and(|node| matches!(node.value, Value::Null))
     }
+
+    /// The field stands in the document, with whatever value.
+    pub fn is_written(&self, path: &[&str]) -> bool {
+        let mut parts = path.iter();
+        let root = self.node.as_deref();
+        root.is_some_and(|root| parts.try_fold(root, |at, part| at.field(part)).is_some())
+    }
 }
 
 #[derive(Debug)]

@@ -78,6 +78,30 @@ fn a_metadata_address_is_refused_where_it_is_declared() {
 }
 
 #[test]
+fn absent_networks_restrict_only_other_namespaces() {
+    let open = "allowedNamespaces: {from: All}, domainOwnership: Trust";
+    let domain = "domain: a.example, outbound: {networks: [10.0.0.0/8]}";
+    for (networks, namespace, is_allowed) in [
+        ("", "mail", true),
+        ("", "a", false),
+        (", networks: []", "mail", false),
+        (", networks: [10.1.0.0/16]", "mail", false),
+    ] {
+        let cluster = resource(
+            "RelayCluster",
+            "mail",
+            &format!("access: {{{open}{networks}}}"),
+        );
+        let found = problems(cluster + &resource("RelayDomain", namespace, domain));
+        assert_eq!(
+            found.is_empty(),
+            is_allowed,
+            "{networks} {namespace}: {found}"
+        );
+    }
+}
+
+#[test]
 fn a_sender_that_is_still_declared_does_not_prolong_a_removed_wildcards_key() {
     let load = |text: String| load_dir(vec![("t.yaml".into(), text)]).unwrap();
     let kept = resource("RelayDomain", "a", "domain: eu.a.example, outbound: {}");

@@ -199,8 +199,8 @@ pub struct Access {
     /// Whether a claim to a domain needs the TXT record `_postroad-challenge.<domain>`. Absent: `Trust` when only the
     /// cluster's own namespace counts, else `DNS`.
     pub domain_ownership: Option<DomainOwnership>,
-    /// Every network of a RelayDomain must lie inside one of these, never /0. A declared RelayCluster with an empty list
-    /// allows none.
+    /// Every network of a RelayDomain must lie inside one of these, never /0. An empty list allows none. So does an absent one,
+    /// except that in files (`-f`) it does not restrict the RelayCluster's own namespace.
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::networks::<64>")
