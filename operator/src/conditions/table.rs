@@ -215,7 +215,7 @@ reasons! {
         "Delete one of the two.";
     Settled: "No change is in progress.", "";
     Signing: "At least one DKIM key signs the domain's mail.", "";
-    SourceAddressHidden: "`clientAddress` is `Unknown`, or `externalTrafficPolicy: Cluster` replaces clients' addresses: `networks` permit no client.",
+    SourceAddressHidden: "`clientAddress` is `Unknown`, or `externalTrafficPolicy: Cluster` or the load balancer replaces clients' addresses: `networks` permit no client.",
         "Where clients are to be permitted by their networks: [client addresses](../client-addresses.md).";
     Suspended: "`spec.state` is `Suspended`: nobody can log in. Of an EventSink: `spec.suspended` is set, and nothing is sent.", "";
     TokenIssuerUnknown: "The operator cannot read by which keys the API server signs tokens, so ServiceAccounts may not be able to log in.",

@@ -4,11 +4,12 @@
 //! nobody.
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Service};
 use kube::ResourceExt;
 use resource::{ClientAddress, EdgePoolSpec, EdgePoolStatus, ServiceType};
 use serde_json::{Value, json};
 
+use super::balancer::Hidden;
 use crate::conditions::{Conditions, Reason, find};
 use crate::names::MISSING_CLIENT_ADDRESS;
 
@@ -64,6 +65,8 @@ pub enum Source {
     Stated(ClientAddress),
     /// Kubernetes puts its nodes' addresses in the place of clients'.
     Replaced,
+    /// `Connection` is stated, but the load balancer replaces client addresses.
+    Balancer(Hidden),
     /// Nothing: it is not stated.
     Missing,
     /// Nothing, and clients whom a network would permit are asked to come again: it is not stated, and from outside of the cluster
@@ -87,6 +90,22 @@ impl Source {
                 Source::Assumed
             }
             (None, Missing::AsBefore) => Source::Deferred,
+        }
+    }
+
+    /// Overrules `Connection` if the pool's load balancer is known to replace client addresses.
+    pub fn behind_balancer(self, spec: &EdgePoolSpec, existing: Option<&Service>) -> Source {
+        match Hidden::detect(&spec.service, existing) {
+            Some(hidden) if self.believes_connections() => Source::Balancer(hidden),
+            _ => self,
+        }
+    }
+
+    /// The reason of the event for the text that [`Source::tell`] returns.
+    pub fn event_reason(self) -> &'static str {
+        match self {
+            Source::Balancer(_) => "SourceAddressHidden",
+            _ => "ClientAddressNotStated",
         }
     }
 
@@ -118,7 +137,9 @@ impl Source {
         match self {
             Source::Assumed | Source::Stated(ClientAddress::Connection) => "Connection",
             Source::Stated(ClientAddress::ProxyProtocol) => "ProxyProtocol",
-            Source::Stated(ClientAddress::Unknown) | Source::Replaced => "Unknown",
+            Source::Stated(ClientAddress::Unknown) | Source::Replaced | Source::Balancer(_) => {
+                "Unknown"
+            }
             Source::Missing => "Missing",
             Source::Deferred => "MissingDefer",
         }
@@ -157,7 +178,7 @@ impl Source {
     }
 
     /// Says it in the pool's status. `image`: the one that the nodes run, where it may be older than the field. Gives a text for an event
-    /// when it is not stated.
+    /// when it is not stated, or is overruled because of the load balancer.
     pub fn tell(self, image: Option<&str>, conditions: &mut Conditions<'_>) -> Option<String> {
         const STATE: &str = "write Connection when nothing in front of the pool replaces clients' addresses, ProxyProtocol when its proxies \
                              send them, else Unknown (docs/client-addresses.md)";
@@ -183,6 +204,11 @@ impl Source {
                 "externalTrafficPolicy: Cluster replaces clients' addresses, so networks permit nobody: write Local, or have a proxy send \
                  them and write clientAddress: ProxyProtocol"
                     .to_owned(),
+            ),
+            Source::Balancer(hidden) => (
+                Some(false),
+                Reason::SourceAddressHidden,
+                format!("networks permit nobody: {} (docs/client-addresses.md)", hidden.explain()),
             ),
             Source::Missing => (
                 Some(false),
@@ -214,7 +240,7 @@ impl Source {
             Some(so) => conditions.set(CONDITION, so, reason, text.clone()),
             None => conditions.unknown(CONDITION, reason, text.clone()),
         }
-        matches!(self, Source::Missing | Source::Deferred | Source::Assumed).then_some(text)
+        (!matches!(self, Source::Stated(_) | Source::Replaced)).then_some(text)
     }
 }
 

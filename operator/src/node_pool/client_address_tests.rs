@@ -28,7 +28,7 @@ struct Look {
 
 fn look(pool: &EdgePool, running: Option<&Deployment>, status: &EdgePoolStatus) -> Look {
     let missing = Missing::of(running, status);
-    let source = Source::of(&pool.spec, missing);
+    let source = Source::of(&pool.spec, missing).behind_balancer(&pool.spec, None);
     let mut deployment = before(pool);
     source.write(&pool.spec, missing, running, false, &mut deployment);
     let mut conditions = Conditions::new(&status.conditions, Some(1), Timestamp::UNIX_EPOCH);
@@ -231,4 +231,27 @@ fn nodes_that_keep_an_older_program_permit_nobody_either_where_everybody_may_com
         text.contains("keep the image postroad:1 answer 550"),
         "{text}"
     );
+}
+
+#[test]
+fn connection_is_not_trusted_behind_nlb_annotations_without_a_class() {
+    let annotations =
+        json!({"service.beta.kubernetes.io/aws-load-balancer-nlb-target-type": "instance"});
+    let looked = |address: &str, class: Option<&str>| {
+        let service =
+            json!({"type": "LoadBalancer", "loadBalancerClass": class, "annotations": annotations});
+        let pool = pool("", json!({"service": service, "clientAddress": address}));
+        look(&pool, None, &EdgePoolStatus::default())
+    };
+    let classic = looked("Connection", None);
+    let node = pod(&classic.deployment);
+    assert!(is_careful(&node));
+    assert_eq!(source(node.spec.as_ref().unwrap()), Some("Unknown"));
+    assert_eq!(classic.status.conditions[0].status, ConditionStatus::False);
+    assert!(classic.event.unwrap().contains("loadBalancerClass"));
+
+    let nlb = looked("Connection", Some("service.k8s.aws/nlb"));
+    assert!(!is_careful(&pod(&nlb.deployment)));
+    let proxied = looked("ProxyProtocol", None).source;
+    assert_eq!(proxied, Source::Stated(ClientAddress::ProxyProtocol));
 }

@@ -36,6 +36,7 @@ use upgrade_order::ImageChoice;
 
 pub use deliveries::reconcile_delivery;
 
+mod balancer;
 mod cert_manager;
 mod certificates;
 mod client_address;
@@ -78,8 +79,11 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
     let mut conditions = Conditions::new(old, generation, Timestamp::now());
     let running = own::<Deployment>(&context, &name).await?;
     let missing = client_address::Missing::of(running.as_ref(), &before);
+    let service = own::<Service>(&context, &name).await?;
+    let source = client_address::Source::of(&pool.spec, missing);
     let clients = Clients {
-        source: client_address::Source::of(&pool.spec, missing),
+        source: source.behind_balancer(&pool.spec, service.as_ref()),
+        service,
         missing,
         auth: logins::MissingAuth::of(running.as_ref(), &before),
         running,
@@ -88,7 +92,7 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
     let image = clients.running.as_ref().and_then(upgrade_order::image_of);
     let image = image.filter(|image| *image != context.node_image);
     if let Some(text) = clients.source.tell(image, &mut conditions) {
-        warn_once(&context, &*pool, old, "ClientAddressNotStated", text).await;
+        warn_once(&context, &*pool, old, clients.source.event_reason(), text).await;
     }
     clients.auth.tell(&pool.spec, &mut conditions);
     // What is not looked at now stays as it was: a field that is left out is taken away.
@@ -118,6 +122,8 @@ struct Clients {
     auth: logins::MissingAuth,
     /// The pool's Deployment, if there is one.
     running: Option<Deployment>,
+    /// The pool's Service, if there is one.
+    service: Option<Service>,
 }
 
 /// An object of this kind that the operator made for a pool.
@@ -211,7 +217,7 @@ async fn make_edges(
     held_back(&home, &deployment, state, conditions);
     let services: Api<Service> = Api::namespaced(context.client.clone(), namespace);
     let careful = clients.source.believes_connections() || all_are_careful(context, name).await?;
-    let existing = self::own::<Service>(context, name).await?;
+    let existing = clients.service;
     let opening = match careful {
         true => edge::Opening::Now,
         false => edge::Opening::later(existing.as_ref()),
@@ -225,7 +231,17 @@ async fn make_edges(
     }
     let mut service = edge::service(pool, name, opening);
     service["spec"]["ipFamilyPolicy"] = edge::ip_family_policy(pool, existing.as_ref());
-    let service = ssa::apply(&services, Controller::EdgePool, &service).await?;
+    // New annotations would reconfigure a running balancer while nodes still trust its address.
+    let waits = matches!(clients.source, client_address::Source::Balancer(_))
+        && opening == edge::Opening::Later(wanted);
+    let service = match existing.filter(|_| waits) {
+        Some(unchanged) => {
+            let text = "the Service is updated when no node trusts the balancer's address any more";
+            conditions.set("Ready", false, Reason::NotItsTurn, text);
+            unchanged
+        }
+        None => ssa::apply(&services, Controller::EdgePool, &service).await?,
+    };
     state["addresses"] = json!(edge::addresses(&service));
     let listeners = certificates::judge(context, &provided, namespace, conditions).await?;
     state["listeners"] = json!(listeners);

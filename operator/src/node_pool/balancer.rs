@@ -1,0 +1,227 @@
+//! Recognises cloud load balancers that replace a client's address with their own.
+//!
+//! A balancer's address is private and often lies in a permitted network, so trusting it makes an
+//! open relay.
+
+use k8s_openapi::api::core::v1::Service;
+use resource::ServiceType;
+
+/// Prefix of the annotations that AWS's controllers read.
+const AWS: &str = "service.beta.kubernetes.io/aws-load-balancer-";
+/// The class of EKS Auto Mode, whose default target type is `ip`.
+const AUTO_MODE_CLASS: &str = "eks.amazonaws.com/nlb";
+/// Part of a Classic Load Balancer's host name. An NLB has its region after `elb`.
+const CLASSIC_HOST: &str = ".elb.amazonaws.com";
+/// Annotation prefixes of Hetzner, Linode and Scaleway, whose balancers are always TCP proxies.
+const PROXIES: [&str; 3] = [
+    "load-balancer.hetzner.cloud/",
+    "service.beta.kubernetes.io/linode-loadbalancer-",
+    "service.beta.kubernetes.io/scw-loadbalancer-",
+];
+
+/// Why a load balancer hides the addresses of clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hidden {
+    /// AWS annotations without a class or type, or a Classic Load Balancer that already exists.
+    Classic,
+    /// An NLB whose target group does not preserve client addresses.
+    NotPreserved,
+    /// An NLB that translates between IPv4 and IPv6.
+    DualStack,
+    /// A provider whose balancers are proxies.
+    Proxy,
+}
+
+impl Hidden {
+    /// Examines the `declared` Service, and the `existing` one if there is one.
+    pub fn detect(declared: &resource::Service, existing: Option<&Service>) -> Option<Hidden> {
+        if declared.type_ != ServiceType::LoadBalancer {
+            return None;
+        }
+        let annotations = &declared.annotations;
+        let uses = |prefix: &str| annotations.keys().any(|key| key.starts_with(prefix));
+        if PROXIES.into_iter().any(uses) {
+            return Some(Hidden::Proxy);
+        }
+        if existing.is_some_and(has_classic_balancer) {
+            return Some(Hidden::Classic);
+        }
+        // The class of a LoadBalancer cannot be changed, and AWS's webhook may have set it.
+        let class = existing
+            .and_then(|service| service.spec.as_ref())
+            .filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
+            .map_or(declared.load_balancer_class.as_deref(), |spec| {
+                spec.load_balancer_class.as_deref()
+            });
+        let aws = |name: &str| annotations.get(&format!("{AWS}{name}")).map(String::as_str);
+        let has_type = matches!(aws("type"), Some("external" | "nlb" | "nlb-ip"));
+        if uses(AWS) && class.is_none() && !has_type {
+            return Some(Hidden::Classic);
+        }
+        let ip_targets = match aws("nlb-target-type") {
+            Some(target_type) => target_type == "ip",
+            None => aws("type") == Some("nlb-ip") || class == Some(AUTO_MODE_CLASS),
+        };
+        let preserved = aws("target-group-attributes").and_then(preserves_client_ip);
+        if !preserved.unwrap_or(!ip_targets) {
+            return Some(Hidden::NotPreserved);
+        }
+        (aws("ip-address-type") == Some("dualstack")).then_some(Hidden::DualStack)
+    }
+
+    /// The cause and the remedy.
+    pub fn explain(self) -> &'static str {
+        match self {
+            Hidden::Classic => {
+                "without service.loadBalancerClass, AWS gives the Service a Classic Load Balancer, \
+                 which replaces client addresses. Set service.loadBalancerClass to \
+                 service.k8s.aws/nlb. If the Service is already a LoadBalancer, set service.type \
+                 to ClusterIP first, because its class cannot be changed"
+            }
+            Hidden::NotPreserved => {
+                "the NLB does not preserve client addresses. Add preserve_client_ip.enabled=true \
+                 to the annotation \
+                 service.beta.kubernetes.io/aws-load-balancer-target-group-attributes"
+            }
+            Hidden::DualStack => {
+                "a dual-stack NLB replaces the addresses of clients whose IP family differs from \
+                 that of its targets. Use an IPv4 NLB, or the PROXY protocol with clientAddress: \
+                 ProxyProtocol"
+            }
+            Hidden::Proxy => {
+                "this provider's load balancers replace client addresses. Enable the PROXY \
+                 protocol on the balancer and set clientAddress: ProxyProtocol"
+            }
+        }
+    }
+}
+
+fn has_classic_balancer(service: &Service) -> bool {
+    let status = service.status.as_ref();
+    status
+        .and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref())
+        .into_iter()
+        .flatten()
+        .filter_map(|ingress| ingress.hostname.as_deref())
+        .any(|host| host.contains(CLASSIC_HOST))
+}
+
+/// The value of `preserve_client_ip.enabled` in a list like `a=1,b=2`. The last one counts.
+fn preserves_client_ip(attributes: &str) -> Option<bool> {
+    attributes
+        .rsplit(',')
+        .filter_map(|pair| pair.split_once('='))
+        .find(|(key, _)| key.trim() == "preserve_client_ip.enabled")
+        .map(|(_, value)| value.trim().eq_ignore_ascii_case("true"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const NLB: Option<&str> = Some("service.k8s.aws/nlb");
+    const IP: (&str, &str) = ("nlb-target-type", "ip");
+    const PRESERVE: (&str, &str) = (
+        "target-group-attributes",
+        "a=1, preserve_client_ip.enabled=true",
+    );
+
+    fn declared(class: Option<&str>, annotations: &[(&str, &str)]) -> resource::Service {
+        resource::Service {
+            type_: ServiceType::LoadBalancer,
+            load_balancer_class: class.map(Into::into),
+            annotations: annotations
+                .iter()
+                .map(|(name, value)| (format!("{AWS}{name}"), (*value).to_owned()))
+                .collect(),
+            ..resource::Service::default()
+        }
+    }
+
+    #[test]
+    fn aws_annotations_show_whether_client_addresses_survive() {
+        let off = (
+            "target-group-attributes",
+            "preserve_client_ip.enabled=false",
+        );
+        let dual = ("ip-address-type", "dualstack");
+        for (class, annotations, expected) in [
+            (None, vec![], None),
+            (None, vec![IP, PRESERVE], Some(Hidden::Classic)),
+            (None, vec![("scheme", "internal")], Some(Hidden::Classic)),
+            (None, vec![("type", "NLB")], Some(Hidden::Classic)),
+            (None, vec![("type", "nlb")], None),
+            (None, vec![("type", "external"), IP, PRESERVE], None),
+            (None, vec![("type", "nlb-ip")], Some(Hidden::NotPreserved)),
+            (NLB, vec![], None),
+            (NLB, vec![IP, PRESERVE], None),
+            (NLB, vec![IP], Some(Hidden::NotPreserved)),
+            (NLB, vec![off], Some(Hidden::NotPreserved)),
+            (NLB, vec![IP, PRESERVE, dual], Some(Hidden::DualStack)),
+            (Some(AUTO_MODE_CLASS), vec![], Some(Hidden::NotPreserved)),
+            (Some(AUTO_MODE_CLASS), vec![PRESERVE], None),
+        ] {
+            let mut service = declared(class, &annotations);
+            assert_eq!(Hidden::detect(&service, None), expected, "{service:?}");
+            service.type_ = ServiceType::ClusterIP;
+            assert_eq!(Hidden::detect(&service, None), None, "{service:?}");
+        }
+    }
+
+    #[test]
+    fn the_balancer_that_exists_counts_for_more_than_the_declared_one() {
+        let detect = |declared: &resource::Service, spec: Value, host: &str| {
+            let status = json!({"loadBalancer": {"ingress": [{"hostname": host}]}});
+            let existing = serde_json::from_value(json!({"spec": spec, "status": status}));
+            Hidden::detect(declared, Some(&existing.unwrap()))
+        };
+        let (with, without) = (
+            declared(NLB, &[IP, PRESERVE]),
+            declared(None, &[IP, PRESERVE]),
+        );
+        let (inside, outside) = (
+            json!({"type": "ClusterIP"}),
+            json!({"type": "LoadBalancer"}),
+        );
+        let classic = Some(Hidden::Classic);
+        assert_eq!(detect(&without, inside.clone(), ""), classic);
+        assert_eq!(detect(&with, inside, ""), None);
+        // The API server refuses the new class, so the old balancer stays.
+        assert_eq!(detect(&with, outside.clone(), ""), classic);
+        let by_webhook = json!({"type": "LoadBalancer", "loadBalancerClass": NLB});
+        let host = "k8s-mail-1.elb.eu-west-1.amazonaws.com";
+        assert_eq!(detect(&without, by_webhook, host), None);
+        let host = "a1-2.eu-west-1.elb.amazonaws.com";
+        assert_eq!(detect(&declared(None, &[]), outside, host), classic);
+    }
+
+    #[test]
+    fn providers_whose_balancers_are_proxies_are_recognised() {
+        let mut service = declared(None, &[]);
+        let location = "load-balancer.hetzner.cloud/location";
+        service.annotations.insert(location.into(), "fsn1".into());
+        assert_eq!(Hidden::detect(&service, None), Some(Hidden::Proxy));
+    }
+
+    #[test]
+    fn the_manuals_recipe_preserves_client_addresses() {
+        let page = include_str!("../../../docs/client-addresses.md");
+        let section = page.split_once("### AWS NLB").unwrap().1;
+        let recipe = section.split("```").nth(1).unwrap();
+        let fields = recipe
+            .lines()
+            .filter_map(|line| line.trim().split_once(": "));
+        let mut service = declared(None, &[]);
+        for (name, value) in fields {
+            if name == "loadBalancerClass" {
+                service.load_balancer_class = Some(value.into());
+            } else if name.starts_with(AWS) {
+                service.annotations.insert(name.into(), value.into());
+            }
+        }
+        assert!(!service.annotations.is_empty());
+        assert_eq!(Hidden::detect(&service, None), None);
+    }
+}
