@@ -19,6 +19,7 @@
 //! pki.rs          certificates in Secrets
 //! names.rs        names, labels and annotations; template.rs: what people want of pods
 //! ssa.rs          how objects are written; conditions.rs: what is said of them; error.rs: when to try again
+//! gitops.rs       keeps Argo CD and Flux from pruning objects without an owner
 //! relays.rs       the gateway for kubectl, and where it finds queues
 //! fail_point.rs   dies where a test wants it to
 //! http.rs         health and metrics; telemetry.rs and describe.rs say what
@@ -46,6 +47,7 @@ mod dkim_key;
 mod domain;
 mod error;
 mod fail_point;
+mod gitops;
 mod hostname;
 mod http;
 mod image;

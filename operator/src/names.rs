@@ -4,6 +4,8 @@ use serde_json::{Map, Value, json};
 
 /// What this operator made: `app.kubernetes.io/managed-by`.
 pub const MANAGED_BY: &str = "postroad-operator";
+/// Label: the RelayCluster again. Argo CD tracks objects by it, so ownerless ones do not get it.
+pub const INSTANCE: &str = "app.kubernetes.io/instance";
 /// Label: the RelayCluster that an object belongs to.
 pub const CLUSTER: &str = "postroad.dev/cluster";
 /// Label: the pool that an object belongs to.
@@ -177,7 +179,7 @@ impl PoolName {
     /// Labels of all its objects.
     pub fn labels(&self) -> Map<String, Value> {
         let mut labels = self.selector();
-        labels.insert("app.kubernetes.io/instance".into(), json!(self.cluster));
+        labels.insert(INSTANCE.into(), json!(self.cluster));
         labels.insert("app.kubernetes.io/managed-by".into(), json!(MANAGED_BY));
         labels
     }

@@ -19,8 +19,8 @@ use resource::{InternalTls, RelayCluster, Retention};
 use serde_json::{Value, json};
 
 use crate::error::Error;
-use crate::names;
 use crate::ssa::{self, Controller};
+use crate::{gitops, names};
 
 const SECONDS_OF_A_DAY: u64 = 24 * 60 * 60;
 /// Type of the Secret with a cluster's CA.
@@ -210,7 +210,7 @@ async fn follow_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) ->
         uids.collect::<std::collections::BTreeSet<_>>()
     };
     if uids(&owners) == uids(found.owner_references()) {
-        return Ok(());
+        return gitops::protect_existing(secrets, found).await;
     }
     let patch = json!({"metadata": {"ownerReferences": wanted}});
     let patch = Patch::Merge(&patch);
@@ -252,7 +252,7 @@ pub async fn ensure_seal(client: &Client, cluster: &RelayCluster) -> Result<(), 
 }
 
 /// Brings a Secret's owners to what `deletionPolicy` says now: it may have said something else when the Secret was made, and
-/// then keys would be lost with their cluster, or stay. Writes only what differs.
+/// then keys would be lost with their cluster, or stay. Writes only what differs. A Secret that stays is protected from pruning.
 pub async fn restate_owner<K: Resource<DynamicType = ()>>(
     secrets: &Api<Secret>,
     found: &Secret,
@@ -261,7 +261,7 @@ pub async fn restate_owner<K: Resource<DynamicType = ()>>(
 ) -> Result<(), Error> {
     let wanted = owners(found.owner_references(), owner, policy);
     if wanted == found.owner_references() {
-        return Ok(());
+        return gitops::protect_existing(secrets, found).await;
     }
     let name = found.name_any();
     // With the version that was read: an owner that somebody else wrote meanwhile is not taken out again.

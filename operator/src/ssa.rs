@@ -60,12 +60,17 @@ impl Controller {
     }
 }
 
-/// States a child object: the whole of what is ours in it.
+/// States a child object: the whole of what is ours in it. One without an owner is protected from
+/// pruning.
 pub async fn apply<K>(api: &Api<K>, controller: Controller, object: &Value) -> kube::Result<K>
 where
     K: Resource + Clone + DeserializeOwned + Debug,
 {
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    let mut object = object.clone();
+    if object["metadata"]["ownerReferences"][0].is_null() {
+        crate::gitops::protect(&mut object);
+    }
     api.patch(name, &controller.params(), &Patch::Apply(object))
         .await
 }
@@ -113,5 +118,33 @@ fn strip_nulls(value: &mut Value) {
         }
         Value::Array(list) => list.iter_mut().for_each(strip_nulls),
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::{Client, ResourceExt};
+
+    use super::*;
+    use crate::names::INSTANCE;
+
+    /// Delivery pools have no owner while their queue has `whenDeleted: Delete`.
+    #[tokio::test]
+    async fn only_objects_with_an_owner_keep_the_label_that_argo_cd_tracks() {
+        let echo: Router = Router::new().fallback(|body: String| async move { body });
+        let api = Api::<ConfigMap>::namespaced(Client::new(echo, "mail"), "mail");
+        let owner = json!({"apiVersion": "v1", "kind": "A", "name": "a", "uid": "1"});
+        for (owners, tracked) in [(json!([owner]), true), (json!([]), false)] {
+            let metadata =
+                json!({"name": "a", "labels": {INSTANCE: "a"}, "ownerReferences": owners});
+            let object = json!({"metadata": metadata});
+            let stored = apply(&api, Controller::DeliveryPool, &object)
+                .await
+                .unwrap();
+            assert_eq!(stored.labels().contains_key(INSTANCE), tracked);
+            assert_eq!(stored.annotations().is_empty(), tracked);
+        }
     }
 }

@@ -30,7 +30,7 @@ pub const TYPES: &[(&str, &str)] = &[
     ),
     (
         "Degraded",
-        "Nodes that should serve are not ready, or a change failed. An orderly rollout does not count.",
+        "Nodes that should serve are not ready, a queue node's volume claim is being deleted, or a change failed. An orderly rollout does not count.",
     ),
     (
         "DKIMReady",
@@ -121,6 +121,8 @@ reasons! {
         "Correct what the message names.";
     CertificateMissing: "A Secret of a listener lacks `tls.crt` or `tls.key`, or cert-manager has not issued the certificate of `tls.issuerRef`.",
         "Create the Secret (type `kubernetes.io/tls`), or install cert-manager and check the Certificate that the message names.";
+    ClaimBeingDeleted: "The volume claim of a running queue node is being deleted. Its data is lost when the pod ends.",
+        "Leave the pod running until the operator has replaced the node, and find out what deleted the claim: [GitOps](../kubernetes.md#gitops).";
     ClientAddressAssumed: "`spec.clientAddress` is not set on a pool that is older than the field. The pool takes the address of the connection for \
         the client's: behind a proxy in a permitted network it relays for strangers.",
         "Set `spec.clientAddress` at once: [client addresses](../client-addresses.md).";

@@ -21,11 +21,11 @@ use super::plan::Step;
 use crate::context::Context;
 use crate::deletion::delete;
 use crate::error::Error;
-use crate::fail_point;
 use crate::image::require_architectures;
 use crate::names::{self, CLIENT_PORT, PEER_PORT};
 use crate::pki::{self, Leaf};
 use crate::ssa::{self, Controller};
+use crate::{fail_point, gitops};
 
 /// Does it.
 pub async fn act(
@@ -240,6 +240,20 @@ pub async fn label_members(context: &Context, parts: &Parts<'_>, seen: &Seen) ->
             Err(kube::Error::Api(status)) if status.code == 404 => {}
             Err(error) => return Err(error.into()),
         }
+    }
+    Ok(())
+}
+
+/// Protects the claims that an older operator made from pruning.
+pub async fn protect_claims(
+    context: &Context,
+    parts: &Parts<'_>,
+    seen: &Seen,
+) -> Result<(), Error> {
+    let claims: Api<PersistentVolumeClaim> =
+        Api::namespaced(context.client.clone(), &parts.name.namespace);
+    for claim in seen.claims.values() {
+        gitops::protect_existing(&claims, claim).await?;
     }
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use resource::{QueuePool, RelayCluster};
 use serde_json::{Value, json};
 
+use crate::gitops;
 use crate::names::{
     self, ADMIN_PORT, CLIENT_PORT, Component, DATA_DIR, PEER_PORT, PKI_DIR, PoolName,
 };
@@ -113,7 +114,9 @@ pub fn claim(parts: &Parts<'_>, node: u64, initial: Option<&BTreeSet<u64>>) -> V
     if let Some(class) = &storage.storage_class_name {
         spec["storageClassName"] = json!(class);
     }
-    json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec})
+    let mut claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec});
+    gitops::protect(&mut claim);
+    claim
 }
 
 /// Digest of what people can see of a pod: another one makes a new pod. What a newer operator writes differently is not in it,

@@ -85,7 +85,7 @@ fn nobody_who_collects_garbage_takes_a_claim_whatever_becomes_of_its_pool() {
             None,
         );
         assert!(goes["metadata"]["ownerReferences"].is_null());
-        assert!(goes["metadata"]["annotations"].is_null());
+        assert!(goes["metadata"]["annotations"][names::INITIAL_CLUSTER].is_null());
     });
 }
 
@@ -128,4 +128,16 @@ fn a_queue_is_reached_over_both_families() {
     let has_ipv6 = std::net::TcpListener::bind("[::]:0").is_ok();
     let wildcard = if has_ipv6 { "[::]:" } else { "0.0.0.0:" };
     assert_eq!(pod.matches(wildcard).count(), 3, "{pod}");
+}
+
+#[test]
+fn gitops_tools_neither_track_nor_prune_a_claim() {
+    let metadata = with(|parts| claim(parts, 1, Some(&BTreeSet::from([1]))))["metadata"].take();
+    assert!(metadata["labels"].get(names::INSTANCE).is_none());
+    let annotations = &metadata["annotations"];
+    assert_eq!(
+        annotations["argocd.argoproj.io/sync-options"],
+        "Prune=false,Delete=false"
+    );
+    assert_eq!(annotations[names::INITIAL_CLUSTER], "1");
 }

@@ -11,6 +11,7 @@ use super::ended;
 use super::observe::Seen;
 use super::plan::Step;
 use crate::conditions::{Conditions, Reason, is_true};
+use crate::names;
 
 /// Time that a pod has to start: the default progress deadline of a Deployment.
 const START_DEADLINE: SignedDuration = SignedDuration::from_secs(600);
@@ -56,6 +57,7 @@ pub fn readiness(
             .iter()
             .all(|node| is_restarting(seen, step, *node, now));
     let complete = [queue.members.len(), ready, updated] == [desired; 3]
+        && seen.losing_their_claims().is_empty()
         && usize::try_from(spec.replication_factor) == Ok(queue.replication_factor)
         // A change is complete when its copies are in place. Lag or rebalancing after that is normal operation.
         && (queue.settled || is_true(&before.conditions, "Ready"));
@@ -86,6 +88,25 @@ pub fn readiness(
             conditions.set(type_, false, Reason::RolloutStalled, &text);
         }
     }
+}
+
+/// Sets `Degraded` while the claim of a member is being deleted. Call it after the summary.
+pub fn report_deleted_claims(parts: &Parts<'_>, seen: &Seen, conditions: &mut Conditions<'_>) {
+    let claims: Vec<String> = seen
+        .losing_their_claims()
+        .into_iter()
+        .map(|node| names::queue_claim(&parts.name.pool, node))
+        .collect();
+    if claims.is_empty() {
+        return;
+    }
+    let text = format!(
+        "volume claims of running queue nodes are being deleted: {}. Their data is lost when their \
+         pods end. The operator moves the mail to new nodes; until it is done, do not delete these \
+         pods or drain their machines. Find out what deleted the claims",
+        claims.join(", ")
+    );
+    conditions.set("Degraded", true, Reason::ClaimBeingDeleted, text);
 }
 
 /// Whether the pod of a node is being replaced, in time and without a crash.

@@ -47,7 +47,7 @@ fn ready_with(closed: bool, first: Value, second: i64, change: fn(&mut Pod, &mut
         },
         cluster_id: None,
         pods: BTreeMap::from([(1, serde_json::from_value(first).unwrap())]),
-        volumes: BTreeMap::new(),
+        claims: BTreeMap::new(),
         answer: None,
     };
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(second).unwrap());
@@ -132,4 +132,47 @@ fn too_few_machines_are_told_apart_from_copies_that_have_yet_to_move() {
         spread(&answer, &mut conditions);
         assert_eq!(reason(conditions, "CopiesSpread"), expected);
     }
+}
+
+/// A queue that does not answer, whose node 1 has this pod and claim.
+fn only_node(pod: Value, claim: Value) -> Seen {
+    let planned = Pod {
+        hash: with(build::hash),
+        runs: false,
+        ready: false,
+        leaving: false,
+        overdue: false,
+        ended_ms: None,
+    };
+    Seen {
+        observed: Observed {
+            pods: BTreeMap::from([(1, planned)]),
+            ..Observed::default()
+        },
+        cluster_id: None,
+        pods: BTreeMap::from([(1, serde_json::from_value(pod).unwrap())]),
+        claims: BTreeMap::from([(1, serde_json::from_value(claim).unwrap())]),
+        answer: None,
+    }
+}
+
+#[test]
+fn a_pool_is_degraded_while_the_claim_of_a_member_is_being_deleted() {
+    let degraded = |seen: &Seen| {
+        let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+        with(|parts| report_deleted_claims(parts, seen, &mut conditions));
+        conditions.finish(&[]).pop()
+    };
+    assert_eq!(degraded(&only_node(json!({}), json!({}))), None);
+    let deleted = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
+    let mut seen = only_node(json!({}), deleted);
+    let condition = degraded(&seen).unwrap();
+    assert_eq!(
+        (&*condition.type_, &*condition.reason),
+        ("Degraded", "ClaimBeingDeleted")
+    );
+    assert!(condition.message.contains("data-main-queue-1"));
+    // The node has left the queue.
+    seen.observed.queue = Some(Queue::default());
+    assert_eq!(degraded(&seen), None);
 }

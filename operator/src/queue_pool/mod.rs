@@ -299,6 +299,7 @@ fn desired(parts: &Parts<'_>, seen: &Seen, may_restart: bool) -> Desired {
         begun: status.is_some_and(|status| !status.members.is_empty()),
         replace_after_ms: (replace_after > 0).then_some(replace_after * 1000),
         undersized: seen.smaller_than(&spec.storage.size),
+        losing_claims: seen.losing_their_claims(),
         may_restart,
     }
 }
@@ -325,6 +326,7 @@ async fn carry_out(
     came: &mut Came,
 ) -> Result<(), Error> {
     let (pool, name) = (parts.pool, parts.name);
+    act::protect_claims(context, parts, seen).await?;
     let services: Api<Service> = Api::namespaced(context.client.clone(), &name.namespace);
     for service in build::services(pool, name) {
         ssa::apply(&services, Controller::QueuePool, &service).await?;

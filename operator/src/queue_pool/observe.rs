@@ -23,8 +23,8 @@ pub struct Seen {
     pub cluster_id: Option<String>,
     /// The pods themselves.
     pub pods: BTreeMap<u64, Pod>,
-    /// What each claim asks for, octets.
-    pub volumes: BTreeMap<u64, u64>,
+    /// The claims themselves.
+    pub claims: BTreeMap<u64, PersistentVolumeClaim>,
     /// The queue's whole answer.
     pub answer: Option<Answer>,
 }
@@ -33,8 +33,23 @@ impl Seen {
     /// Nodes whose claims ask for less than this quantity.
     pub fn smaller_than(&self, size: &str) -> BTreeSet<u64> {
         let wanted = resource::parse_quantity(size).unwrap_or_default();
-        let small = self.volumes.iter().filter(|(_, asked)| **asked < wanted);
-        small.map(|(node, _)| *node).collect()
+        self.nodes_whose_claim(|claim| requested(claim).is_some_and(|size| size < wanted))
+    }
+
+    /// Nodes whose claims are being deleted. Kubernetes keeps such a claim until its pod ends.
+    pub fn losing_their_claims(&self) -> BTreeSet<u64> {
+        let mut nodes = self.nodes_whose_claim(|claim| claim.metadata.deletion_timestamp.is_some());
+        let queue = self.observed.queue.as_ref();
+        nodes.retain(|node| {
+            self.pods.contains_key(node)
+                && queue.is_none_or(|queue| queue.members.contains_key(node))
+        });
+        nodes
+    }
+
+    fn nodes_whose_claim(&self, matches: impl Fn(&PersistentVolumeClaim) -> bool) -> BTreeSet<u64> {
+        let found = self.claims.iter().filter(|(_, claim)| matches(claim));
+        found.map(|(node, _)| *node).collect()
     }
 }
 
@@ -79,13 +94,9 @@ pub async fn observe(
             .as_ref()
             .and_then(|answer| Some(seen_queue(answer, answer.overview?))),
     };
-    let volumes = claims
-        .iter()
-        .filter_map(|(node, claim)| Some((*node, requested(claim)?)))
-        .collect();
     Ok(Seen {
         observed,
-        volumes,
+        claims,
         cluster_id,
         pods,
         answer,

@@ -306,14 +306,14 @@ fn membership(desired: &Desired, seen: &Observed, queue: &Queue) -> Option<Step>
     None
 }
 
-/// Nodes that will not come back: their volume claim is gone, or they were silent for long and have no pod that is ready.
+/// Nodes that will not come back: their volume claim is gone or being deleted, or they were silent for long and have no pod that is ready.
 pub fn lost(desired: &Desired, seen: &Observed, queue: &Queue) -> Vec<u64> {
     let is_lost = |node: u64, member: &Member| {
         let ready = seen.pods.get(&node).is_some_and(|pod| pod.ready);
         let silent = desired
             .replace_after_ms
             .is_some_and(|limit| member.silent_ms > limit && !ready);
-        !seen.claims.contains_key(&node) || silent
+        !seen.claims.contains_key(&node) || desired.losing_claims.contains(&node) || silent
     };
     let members = queue.members.iter();
     members

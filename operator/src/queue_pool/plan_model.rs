@@ -79,6 +79,7 @@ impl Model {
                 begun: false,
                 replace_after_ms: Some(1000),
                 undersized: BTreeSet::new(),
+                losing_claims: BTreeSet::new(),
                 may_restart: true,
             },
             claims: BTreeMap::new(),

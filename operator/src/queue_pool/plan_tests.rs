@@ -382,3 +382,24 @@ fn a_node_with_a_small_volume_leaves_first_then_one_that_shares_its_machine() {
     model.desired.undersized.insert(3);
     assert_eq!(plan(&model.desired, &seen), Step::RemoveNode { node: 3 });
 }
+
+#[test]
+fn nodes_whose_claims_are_being_deleted_are_replaced_before_their_pods_end() {
+    for copies in [1, 3] {
+        let mut model = Model::new(copies, copies);
+        run(&mut model);
+        model.desired.losing_claims = model.members.keys().copied().collect();
+        // A rollout would end their pods, and the volumes with them.
+        model.desired.hash = "b".into();
+        for _ in 0..STEPS_MAX {
+            let step = plan(&model.desired, &model.observe(false));
+            if let Step::DeletePod { node } = &step {
+                assert!(!model.members.contains_key(node), "{step:?}");
+            }
+            model.act(&step);
+            model.live();
+        }
+        assert_eq!(model.members.len(), copies);
+        assert!(model.members.keys().all(|node| *node > copies as u64));
+    }
+}

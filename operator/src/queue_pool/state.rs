@@ -17,6 +17,8 @@ pub struct Desired {
     pub replace_after_ms: Option<u64>,
     /// Nodes whose volumes are smaller than declared: they leave first.
     pub undersized: BTreeSet<u64>,
+    /// Nodes whose claims are being deleted: they are replaced while they can still hand over mail.
+    pub losing_claims: BTreeSet<u64>,
     /// The maintenance windows allow restarting healthy pods.
     pub may_restart: bool,
 }

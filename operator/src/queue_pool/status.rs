@@ -158,6 +158,7 @@ pub async fn write(
         health::spread(answer, &mut conditions);
     }
     conditions.summarize();
+    health::report_deleted_claims(parts, seen, &mut conditions);
     let hash = super::build::hash(parts);
     let updated = seen
         .observed

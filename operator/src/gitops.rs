@@ -1,0 +1,135 @@
+//! Keeps GitOps tools from pruning objects that have no owner.
+//!
+//! With label tracking, Argo CD takes every ownerless object whose instance label names an
+//! Application for a part of it, and prunes it because it is not in Git. Such objects therefore
+//! lose the label. The annotations cover clusters in which a policy or a restore adds one.
+
+use kube::ResourceExt;
+use kube::api::{Api, ObjectMeta, Patch, PatchParams};
+use serde_json::{Value, json};
+
+use crate::error::Error;
+use crate::names::{CLUSTER, INSTANCE, MANAGED_BY};
+
+/// Annotations and the options that each must have. Argo CD's are comma-separated lists.
+const OPTIONS: [(&str, &[&str]); 3] = [
+    (
+        "argocd.argoproj.io/sync-options",
+        &["Prune=false", "Delete=false"],
+    ),
+    ("argocd.argoproj.io/compare-options", &["IgnoreExtraneous"]),
+    ("kustomize.toolkit.fluxcd.io/prune", &["disabled"]),
+];
+
+/// Protects an object that is about to be created or applied.
+pub fn protect(object: &mut Value) {
+    let metadata = &mut object["metadata"];
+    if let Some(labels) = metadata.get_mut("labels").and_then(Value::as_object_mut) {
+        labels.remove(INSTANCE);
+    }
+    for (name, options) in OPTIONS {
+        metadata["annotations"][name] = json!(options.join(","));
+    }
+}
+
+/// Protects an existing object, if the operator made it and it has no owner.
+pub async fn protect_existing<K>(api: &Api<K>, object: &K) -> Result<(), Error>
+where
+    K: kube::Resource + Clone + serde::de::DeserializeOwned + std::fmt::Debug,
+{
+    let Some(patch) = missing_protection(object.meta()) else {
+        return Ok(());
+    };
+    let (name, patch) = (object.name_any(), Patch::Merge(patch));
+    match api.patch(&name, &PatchParams::default(), &patch).await {
+        Ok(_) => Ok(()),
+        // Nothing else depends on the patch, so a policy that forbids it must not stop the caller.
+        Err(kube::Error::Api(status)) if matches!(status.code, 400 | 403 | 404 | 422) => {
+            tracing::debug!(name, error = status.message, "cannot protect from pruning");
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The merge patch that an object needs, if any. Options that somebody else set are kept.
+fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
+    let label = |name: &str| meta.labels.as_ref()?.get(name);
+    let owned = meta.owner_references.iter().flatten().next().is_some();
+    if owned || label("app.kubernetes.io/managed-by")? != MANAGED_BY {
+        return None;
+    }
+    let mut changes = Value::Null;
+    // Another value is not ours: the object is in Git, and its tool would restore the label.
+    if label(INSTANCE).is_some() && label(INSTANCE) == label(CLUSTER) {
+        changes["labels"][INSTANCE] = Value::Null;
+    }
+    for (name, wanted) in OPTIONS {
+        let present = meta.annotations.as_ref().and_then(|all| all.get(name));
+        let mut options: Vec<&str> = present.iter().flat_map(|list| list.split(',')).collect();
+        let before = options.len();
+        for option in wanted {
+            if !options.iter().any(|one| key(one) == key(option)) {
+                options.push(option);
+            }
+        }
+        if options.len() > before {
+            changes["annotations"][name] = json!(options.join(","));
+        }
+    }
+    (!changes.is_null()).then(|| json!({"metadata": changes}))
+}
+
+/// `Prune` of `Prune=false`. Options without a value exclude each other, so they share one key.
+fn key(option: &str) -> &str {
+    option.split_once('=').map_or("", |(key, _)| key.trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SYNC: &str = OPTIONS[0].0;
+
+    fn old_claim() -> Value {
+        let managed_by = "app.kubernetes.io/managed-by";
+        json!({"metadata": {"labels": {INSTANCE: "relay", CLUSTER: "relay", managed_by: MANAGED_BY}}})
+    }
+
+    fn patch_for(object: &Value) -> Option<Value> {
+        missing_protection(&serde_json::from_value(object["metadata"].clone()).unwrap())
+    }
+
+    #[test]
+    fn an_object_of_an_older_operator_is_patched_to_look_like_a_new_one() {
+        let mut new = old_claim();
+        protect(&mut new);
+        assert!(new["metadata"]["labels"].get(INSTANCE).is_none());
+        assert_eq!(
+            new["metadata"]["annotations"][SYNC],
+            "Prune=false,Delete=false"
+        );
+        assert_eq!(patch_for(&new), None);
+        let expected = json!({"metadata": {
+            "labels": {INSTANCE: null}, "annotations": new["metadata"]["annotations"],
+        }});
+        assert_eq!(patch_for(&old_claim()), Some(expected));
+    }
+
+    #[test]
+    fn what_others_set_or_own_is_kept() {
+        let mut tracked = old_claim();
+        tracked["metadata"]["labels"][INSTANCE] = json!("my-app");
+        tracked["metadata"]["annotations"][SYNC] = json!("Replace=true, Prune=confirm");
+        let patch = patch_for(&tracked).unwrap();
+        assert!(patch["metadata"].get("labels").is_none());
+        let options = &patch["metadata"]["annotations"][SYNC];
+        assert_eq!(options, "Replace=true, Prune=confirm,Delete=false");
+
+        let mut owned = old_claim();
+        owned["metadata"]["ownerReferences"] =
+            json!([{"apiVersion": "v1", "kind": "A", "name": "a", "uid": "1"}]);
+        assert_eq!(patch_for(&owned), None);
+        assert_eq!(patch_for(&json!({"metadata": {}})), None);
+    }
+}
