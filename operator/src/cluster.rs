@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use kube::api::{Api, ListParams};
+use kube::api::Api;
 use kube::runtime::controller::Action;
 use resource::{DeliveryPool, EdgePool, QueuePool, RelayCluster, Retention};
 use serde_json::json;
@@ -14,7 +14,6 @@ use serde_json::json;
 use crate::conditions::{Conditions, Reason};
 use crate::context::Context;
 use crate::error::Error;
-use crate::image::report_not_loaded;
 use crate::pool::maintenance::Schedule;
 use crate::pool::status::{PoolState, aggregate};
 use crate::pool::{image_of, of_cluster};
@@ -91,11 +90,6 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         pools.extend(delivery.iter().map(PoolState::of));
         pools.extend(edge.iter().map(PoolState::of));
         aggregate(&cluster, &pools, &mut conditions);
-    }
-    if conditions.is_not("Ready") {
-        let api: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
-        let selector = ListParams::default().labels(&format!("{}={name}", names::CLUSTER));
-        report_not_loaded(&api.list(&selector).await?.items, &image, &mut conditions);
     }
     let schedule = Schedule::of(&cluster, Timestamp::now());
     schedule.report(&mut conditions);

@@ -78,6 +78,14 @@ impl<'a> Conditions<'a> {
         });
     }
 
+    /// Adds to the message of a condition that was stated.
+    pub fn append(&mut self, type_: &str, text: &str) {
+        if let Some(stated) = find(&self.after, type_).cloned() {
+            let message = format!("{}; {text}", stated.message);
+            self.put(type_, stated.status, stated.reason, message);
+        }
+    }
+
     /// True when it was stated and is so.
     pub fn is(&self, type_: &str) -> bool {
         let mut stated = self.after.iter();

@@ -74,11 +74,6 @@ pub async fn run(
         // Nobody owns a CA or a sealing key that outlives its cluster; one that is gone is made anew at once.
         .watches(here.api::<Secret>(), of_type(pki::CA_TYPE), its_cluster)
         .watches(here.api::<Secret>(), of_type(pki::SEAL_TYPE), its_cluster)
-        // No pool's status changes when a pod finds its image missing.
-        .watches(here.api::<Pod>(), here.ours(), |pod: Pod| {
-            crate::image::not_loaded(&pod)?;
-            reference(pod.labels().get(names::CLUSTER)?, pod.namespace())
-        })
         .watches(here.api::<EdgePool>(), here.all(), |pool: EdgePool| {
             reference(&pool.spec.cluster_ref.name, pool.namespace())
         })

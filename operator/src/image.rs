@@ -1,10 +1,6 @@
 //! Where the nodes' image may come from, and on which machines it can run.
 
-use k8s_openapi::api::core::v1::Pod;
-use kube::ResourceExt;
 use serde_json::{Value, json};
-
-use crate::conditions::{Conditions, Reason};
 
 /// The charts' default repository. This project does not own the name, so anyone could publish an
 /// image under it. It only names images that were loaded onto the machines.
@@ -62,40 +58,8 @@ fn field<'a>(value: &'a mut Value, name: &str) -> Option<&'a mut Value> {
     (value.is_object() || value.is_null()).then(|| &mut value[name])
 }
 
-/// The image that keeps a pod from starting because it is not on the machine and may not be pulled.
-pub fn not_loaded(pod: &Pod) -> Option<&str> {
-    let mut containers = pod.status.as_ref()?.container_statuses.iter().flatten();
-    containers.find_map(|container| {
-        let reason = container
-            .state
-            .as_ref()?
-            .waiting
-            .as_ref()?
-            .reason
-            .as_ref()?;
-        (reason == "ErrImageNeverPull").then_some(container.image.as_str())
-    })
-}
-
-/// Sets `Ready` to false, with the remedy, if one of `pods` waits for `image` to be loaded. Pods
-/// with another image are ignored, because they are about to be replaced.
-pub fn report_not_loaded(pods: &[Pod], image: &str, conditions: &mut Conditions<'_>) {
-    let Some(pod) = pods.iter().find(|pod| not_loaded(pod) == Some(image)) else {
-        return;
-    };
-    let message = format!(
-        "pod {} cannot start: the image {image} is not on its machine, and the default repository \
-         is a placeholder that is never pulled. Push the image to your registry and set spec.image \
-         of the RelayCluster (chart value cluster.image), or load it onto every machine",
-        pod.name_any()
-    );
-    conditions.set("Ready", false, Reason::ImageNotLoaded, message);
-}
-
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
-
     use super::*;
 
     #[test]
@@ -152,28 +116,6 @@ mod tests {
             with_terms(json!([7, {"matchExpressions": "any"}])),
         ] {
             assert_eq!(restricted(spec.clone()), spec);
-        }
-    }
-
-    #[test]
-    fn an_image_that_is_not_loaded_stalls_the_cluster_until_another_is_declared() {
-        let pod = |reason: &str| -> Pod {
-            let container = json!({
-                "name": "postroad", "image": "old", "imageID": "", "ready": false,
-                "restartCount": 0, "state": {"waiting": {"reason": reason}},
-            });
-            serde_json::from_value(json!({"status": {"containerStatuses": [container]}})).unwrap()
-        };
-        for (reason, declared, stalled) in [
-            ("ErrImageNeverPull", "old", true),
-            ("ErrImageNeverPull", "new", false),
-            ("ContainerCreating", "old", false),
-        ] {
-            let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-            conditions.set("Ready", false, Reason::PodsNotReady, "0 of 3");
-            report_not_loaded(&[pod(reason)], declared, &mut conditions);
-            conditions.summarize();
-            assert_eq!(conditions.is("Stalled"), stalled, "{reason} {declared}");
         }
     }
 }

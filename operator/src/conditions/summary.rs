@@ -5,12 +5,17 @@ use resource::ConditionStatus::{False, True};
 use super::{Conditions, Reason, find};
 
 /// Reasons that only a person can remove. Others may pass: resources are applied in any order, and quotas free up.
-const STALLED: [Reason; 5] = [
+const STALLED: [Reason; 10] = [
+    Reason::ContainerNotCreated,
+    Reason::CrashLoop,
     Reason::ImageNotLoaded,
+    Reason::ImagePullFailed,
     Reason::Invalid,
     Reason::QueuePoolConflict,
     Reason::RolloutStalled,
+    Reason::Unschedulable,
     Reason::VolumeCannotGrow,
+    Reason::VolumeNotBound,
 ];
 const PROGRESSING: [Reason; 3] = [Reason::Working, Reason::PodsNotReady, Reason::NotItsTurn];
 

@@ -132,6 +132,10 @@ reasons! {
         "Set `spec.clientAddress`: [client addresses](../client-addresses.md).";
     ClusterNotFound: "The RelayCluster that `spec.clusterRef` names does not exist.",
         "Create the RelayCluster, or make the resource anew with another `clusterRef`.";
+    ContainerNotCreated: "The kubelet cannot create a pod's container, for example because a volume cannot be mounted.",
+        "Correct what the message or the events in `kubectl describe pod` show.";
+    CrashLoop: "A pod's container keeps exiting, or runs out of memory.",
+        "Correct what `kubectl logs --previous` shows, raise the memory limit in `spec.template.resources`, or undo the last change.";
     DistributingCA: "The CA is being rotated: nodes are getting a bundle with the new CA.",
         "Wait. If it lasts, repair or delete the pods that the message names.";
     DomainConflict: "An older RelayDomain declares the same domain.",
@@ -147,6 +151,8 @@ reasons! {
         "Set `spec.hostname` of the RelayCluster: [hostname](../hostname.md).";
     ImageNotLoaded: "A pod's image is in the charts' default repository, which is never pulled, and is not on the pod's machine.",
         "Push the image to your registry and set `spec.image` of the RelayCluster, or load it onto every machine: [image](../image.md).";
+    ImagePullFailed: "A pod's image cannot be pulled.",
+        "Check `spec.image` and `spec.imagePullSecrets` of the RelayCluster, and that the machines reach the registry.";
     InPhase: "The key is in the state that `status.phase` names.",
         "[DkimKey](resources.md#dkimkey) explains the phases.";
     Invalid: "The declaration is wrong, or the API server refuses objects that are made from it.",
@@ -172,7 +178,7 @@ reasons! {
         "Look at its condition `Accepted`.";
     NotAcknowledged: "Some nodes have not confirmed the configuration yet.",
         "Wait some seconds. If it stays so, [`postroad config status`](../kubernetes.md#questions-to-the-queue) shows which nodes lack it.";
-    NotBlocked: "Nothing stands in the way of changes.", "";
+    NotBlocked: "No change of the queue is refused.", "";
     NotChecked: "The record is not looked for: `dns.keyCheck` of the RelayCluster is `None`, or `access.domainOwnership` is `Trust`.", "";
     NotItsTurn: "The pool waits for other nodes. A new image reaches queue nodes first, then delivery nodes, then edges.",
         "Wait. If it stays so, look at the pool that the message names.";
@@ -224,6 +230,8 @@ reasons! {
         "Bind the ClusterRole `system:service-account-issuer-discovery` to the operator's ServiceAccount.";
     TooFewMachines: "The queue nodes run on fewer machines than a shard has copies.",
         "Add Kubernetes nodes and move queue nodes to them: [machines](../scale.md#machines).";
+    Unschedulable: "A pod fits on no Kubernetes node. The message quotes the scheduler.",
+        "Add a node, or change `resources`, `nodeSelector`, `affinity` or `tolerations` in `spec.template`.";
     UsernameConflict: "Another account has the same username. The account that already uses it keeps it; otherwise the older one gets it.",
         "Set another `spec.username`, or delete one of the two.";
     UsernameNotAllowed: "Behind the `@` of the username stands neither the account's namespace nor a domain that the namespace sends from.",
@@ -231,5 +239,7 @@ reasons! {
     Valid: "The CA for connections between nodes is valid.", "";
     VolumeCannotGrow: "Kubernetes refuses to expand a volume to `spec.storage.size`.",
         "Allow expansion, replace the queue nodes, or restore the size: [volumes](../scale.md#volumes).";
+    VolumeNotBound: "The volume claim of a queue pod has no volume, for example because the cluster has no default StorageClass.",
+        "Mark a StorageClass as the default, or create the one that the claim names. `kubectl describe pvc` shows errors of the provisioner.";
     Working: "The operator is making the change that the message names.", "";
 }

@@ -86,6 +86,7 @@ async fn make(
     let deployment = nodes.apply(context, name, image, &home.queue).await?;
     scaled(&deployment, pool.spec.replicas, state, conditions);
     held_back(&home, &deployment, state, conditions);
+    super::explain_pods(context, name, &deployment, conditions).await?;
     let wanted = image_of(&home.cluster, &context.node_image);
     for queue in &home.others {
         let other = leftover::beside(name, &queue.name_any());

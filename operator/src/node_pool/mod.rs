@@ -17,7 +17,7 @@ use resource::encode::Fault;
 use resource::{Condition, EdgePool, QueuePool, RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
-use crate::conditions::{Conditions, Reason, find};
+use crate::conditions::{Conditions, Reason, find, is_true};
 use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
@@ -28,7 +28,7 @@ use crate::pki;
 use crate::place;
 use crate::pool::maintenance::Schedule;
 use crate::pool::status::{self, CLUSTER_GENERATION};
-use crate::pool::{build, image_of, refusal, renew_leaf};
+use crate::pool::{build, image_of, refusal, renew_leaf, startup};
 use crate::queue_pool::leftover;
 use crate::ssa::{self, Controller};
 use rollout::scaled;
@@ -56,6 +56,8 @@ const LOOK_AGAIN: Duration = Duration::from_secs(300);
 const LOOK_FOR_SECRETS: Duration = Duration::from_secs(30);
 /// A pool that waits for a maintenance window checks the time this often.
 const LOOK_FOR_WINDOW: Duration = Duration::from_secs(30);
+/// The pods of a pool that is not ready are checked this often: they have no watch.
+const LOOK_AT_PODS: Duration = Duration::from_secs(10);
 /// What waits for another controller looks again soon.
 const SOON: Duration = Duration::from_secs(2);
 
@@ -245,14 +247,35 @@ async fn make_edges(
     state["addresses"] = json!(edge::addresses(&service));
     let listeners = certificates::judge(context, &provided, namespace, conditions).await?;
     state["listeners"] = json!(listeners);
+    explain_pods(context, name, &deployment, conditions).await
+}
+
+async fn pods(context: &Context, name: &PoolName) -> Result<Vec<Pod>, Error> {
+    let pods: Api<Pod> = Api::namespaced(context.client.clone(), &name.namespace);
+    let selected = ListParams::default().labels(&name.selector_text());
+    Ok(pods.list(&selected).await?.items)
+}
+
+/// Adds to the conditions of a pool that is not ready why its pods cannot start.
+async fn explain_pods(
+    context: &Context,
+    name: &PoolName,
+    deployment: &Deployment,
+    conditions: &mut Conditions<'_>,
+) -> Result<(), Error> {
+    if conditions.is_not("Ready") {
+        let pods = pods(context, name).await?;
+        startup::report(
+            rollout::obstacles(deployment, &pods, conditions.now()),
+            conditions,
+        );
+    }
     Ok(())
 }
 
 /// No pod is left that would take a load balancer's address for a client's.
 async fn all_are_careful(context: &Context, name: &PoolName) -> Result<bool, Error> {
-    let pods: Api<Pod> = Api::namespaced(context.client.clone(), &name.namespace);
-    let selected = ListParams::default().labels(&name.selector_text());
-    let pods = pods.list(&selected).await?.items;
+    let pods = pods(context, name).await?;
     Ok(pods.iter().all(client_address::is_careful))
 }
 
@@ -418,8 +441,9 @@ where
         () if said("Accepted", Reason::Invalid) => LOOK_AGAIN,
         () if !said("Accepted", Reason::AsDeclared) => SOON,
         () if said("Ready", Reason::NotItsTurn) => SOON,
-        () if said("CertificatesReady", Reason::CertificateMissing) => LOOK_FOR_SECRETS,
         () if said("Ready", Reason::OutsideMaintenanceWindow) => LOOK_FOR_WINDOW,
+        () if !is_true(&conditions, "Ready") => LOOK_AT_PODS,
+        () if said("CertificatesReady", Reason::CertificateMissing) => LOOK_FOR_SECRETS,
         () => LOOK_AGAIN,
     };
     let api: Api<K> = Api::namespaced(context.client.clone(), &name.namespace);

@@ -2,11 +2,15 @@
 //!
 //! A change that waits for a maintenance window is written to a paused Deployment, which still scales and replaces lost pods.
 
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use crate::conditions::{Conditions, Reason};
 use crate::names::{self, EVICTABLE_VOLUMES, IMAGE, PREVIOUS_IMAGE, ROLLED_OUT};
+use crate::pool::startup::Obstacle;
 
 /// Adjusts the `wanted` Deployment so that it restarts no pods that need not or may not restart.
 pub fn gate(wanted: &mut Value, running: Option<&Deployment>, window_closed: bool) {
@@ -128,6 +132,25 @@ pub fn scaled(
     state["replicas"] = json!(replicas);
     state["readyReplicas"] = json!(ready);
     state["updatedReplicas"] = json!(updated);
+}
+
+/// Why pods of a Deployment cannot start.
+///
+/// Broken pods of an old ReplicaSet stay until their replacements are ready, and must not stall the
+/// rollout that repairs them.
+pub fn obstacles(deployment: &Deployment, pods: &[Pod], now: Timestamp) -> Vec<Obstacle> {
+    let status = deployment.status.clone().unwrap_or_default();
+    let seen = status.observed_generation >= deployment.metadata.generation;
+    // Only this message names the current ReplicaSet, as in `ReplicaSet "a-1" is progressing.`
+    let mut conditions = status.conditions.iter().flatten();
+    let progress = conditions.find(|one| one.type_ == "Progressing");
+    let current = progress.and_then(|one| one.message.as_deref()?.split('"').nth(1));
+    let obstacle = |pod: &Pod| {
+        let owners = pod.owner_references();
+        let old = current.is_some_and(|name| owners.iter().all(|owner| owner.name != name));
+        Some(Obstacle::of(pod, None, now)?.outdated_if(old || !seen))
+    };
+    pods.iter().filter_map(obstacle).collect()
 }
 
 #[cfg(test)]

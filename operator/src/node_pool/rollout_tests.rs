@@ -109,3 +109,38 @@ fn a_rollout_is_told_apart_from_a_failure() {
         assert_eq!(find(&conditions, "Ready").unwrap().reason, reason);
     }
 }
+
+#[test]
+fn only_pods_of_the_current_replica_set_stall_a_pool() {
+    use crate::pool::startup::tests::{NO_CPU, pending};
+
+    let mut pod = pending(NO_CPU);
+    pod["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "a-1", "uid": "1"}]);
+    let pods: [Pod; 1] = [serde_json::from_value(pod).unwrap()];
+    for (seen, message, stalled) in [
+        (2, r#"ReplicaSet "a-1" is progressing."#, true),
+        (2, "Deployment is paused", true),
+        (2, r#"Created new replica set "a-2""#, false),
+        (1, r#"ReplicaSet "a-1" is progressing."#, false),
+    ] {
+        let deployment = json!({"metadata": {"generation": 2}, "status": {
+            "observedGeneration": seen,
+            "conditions": [{"type": "Progressing", "status": "True", "message": message}],
+        }});
+        let deployment: Deployment = serde_json::from_value(deployment).unwrap();
+        let now = Timestamp::from_second(300).unwrap();
+        let mut conditions = Conditions::new(&[], Some(1), now);
+        scaled(&deployment, 2, &mut json!({}), &mut conditions);
+        crate::pool::startup::report(obstacles(&deployment, &pods, now), &mut conditions);
+        conditions.summarize();
+        assert_eq!(conditions.is("Stalled"), stalled, "{message}");
+        let conditions = conditions.finish(&[]);
+        assert!(
+            find(&conditions, "Ready")
+                .unwrap()
+                .message
+                .contains("Insufficient cpu")
+        );
+    }
+}

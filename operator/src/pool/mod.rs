@@ -15,6 +15,7 @@ use crate::ssa::Controller;
 pub mod build;
 pub mod maintenance;
 pub mod refusal;
+pub mod startup;
 pub mod status;
 #[cfg(test)]
 pub mod tests;

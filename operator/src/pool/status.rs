@@ -71,7 +71,7 @@ impl PoolState {
     }
 }
 
-/// Makes a cluster not ready, progressing or degraded when one of its pools is. The first such pool is named.
+/// Makes a cluster not ready, progressing or degraded when one of its pools is. Every stalled pool is named, or else the first such pool.
 pub fn aggregate(cluster: &RelayCluster, pools: &[PoolState], conditions: &mut Conditions<'_>) {
     let first = |type_: &str, holds: bool| {
         let mut current = pools.iter().filter(|pool| pool.is_current(cluster));
@@ -80,6 +80,13 @@ pub fn aggregate(cluster: &RelayCluster, pools: &[PoolState], conditions: &mut C
     };
     if let Some((pool, why)) = first("Stalled", true).or_else(|| first("Ready", false)) {
         conditions.inherit("Ready", false, pool, why);
+        let stalled = pools
+            .iter()
+            .filter(|other| other.is_current(cluster) && is_true(&other.conditions, "Stalled"));
+        for other in stalled.skip(1) {
+            let why = find(&other.conditions, "Stalled").map_or("", |why| why.message.as_str());
+            conditions.append("Ready", &format!("{}: {why}", other.name));
+        }
     } else if let Some(pool) = pools.iter().find(|pool| !pool.is_current(cluster)) {
         let text = format!("{}: the latest change is not applied yet", pool.name);
         conditions.set("Ready", false, Reason::Working, text);
@@ -135,5 +142,22 @@ mod tests {
             conditions.summarize();
             assert!(conditions.is(expected), "{:?}", conditions.finish(&[]));
         }
+    }
+
+    #[test]
+    fn a_cluster_names_every_stalled_pool() {
+        let mut cluster = RelayCluster::new("postroad", Default::default());
+        cluster.metadata.generation = Some(7);
+        let mut pools = [Reason::Working, Reason::VolumeNotBound, Reason::CrashLoop]
+            .map(|reason| pool(2, 7, reason));
+        (pools[1].name, pools[2].name) = ("QueuePool a".into(), "DeliveryPool b".into());
+        let mut conditions = Conditions::new(&[], Some(7), Timestamp::UNIX_EPOCH);
+        aggregate(&cluster, &pools, &mut conditions);
+        conditions.summarize();
+        assert!(conditions.is("Stalled"));
+        let all = conditions.finish(&[]);
+        let stalled = find(&all, "Stalled").unwrap();
+        assert_eq!(stalled.reason, "VolumeNotBound");
+        assert_eq!(stalled.message, "QueuePool a: why; DeliveryPool b: why");
     }
 }

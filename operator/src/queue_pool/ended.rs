@@ -1,4 +1,4 @@
-//! Pods that ended for good, and those whose process does not stay up: why, and how long the next one waits.
+//! Pods that ended for good: why, and how long the next one waits.
 //!
 //! A pod whose phase is Failed or Succeeded never runs again: the kubelet ended it for want of memory or disk, its Kubernetes node shut
 //! down, its deadline passed, or its Kubernetes node did not take it. The next one comes at once. One that ended soon after it was made
@@ -18,8 +18,6 @@ const PAUSE_FIRST: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// A pod that was there for so long did not end soon.
 const SOON: SignedDuration = SignedDuration::from_mins(10);
-/// Characters of a container's last words.
-const WORDS_MAX: usize = 200;
 
 /// Pods that ended, by namespace and name. An operator that starts anew has forgotten them, and pauses begin anew.
 #[derive(Debug, Default)]
@@ -96,26 +94,6 @@ pub fn why(pod: &Pod) -> String {
     }
 }
 
-/// What a process said that ends whenever it is started; `None`: it stays up. The kubelet starts it again after pauses that grow.
-pub fn refusal(pod: &Pod) -> Option<String> {
-    let status = pod.status.as_ref()?;
-    let mut containers = status.container_statuses.iter().flatten();
-    let crashes = containers.find(|container| {
-        let state = container.state.as_ref();
-        let waits = state.and_then(|state| state.waiting.as_ref());
-        waits.is_some_and(|waits| waits.reason.as_deref() == Some("CrashLoopBackOff"))
-    })?;
-    let last = crashes.last_state.as_ref()?.terminated.as_ref()?;
-    let words = last.message.as_deref().unwrap_or_default().trim();
-    let words: String = words.chars().take(WORDS_MAX).collect();
-    let log = format!("see kubectl logs --previous {}", pod.name_any());
-    let words = if words.is_empty() { log } else { words };
-    Some(format!(
-        "its process ends with code {}: {words}",
-        last.exit_code
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -160,29 +138,11 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_why_a_pod_ended_and_why_a_process_does_not_stay_up() {
+    fn people_are_told_why_a_pod_ended() {
         let evicted = json!({"phase": "Failed", "reason": "Evicted", "message": "The node was low on resource: memory."});
         assert_eq!(
             why(&pod("1", evicted)),
             "Evicted: The node was low on resource: memory."
         );
-        let crashes = |message: &str| {
-            json!({"phase": "Running", "containerStatuses": [{
-                "name": "postroad", "image": "i", "imageID": "i", "ready": false, "restartCount": 7,
-                "state": {"waiting": {"reason": "CrashLoopBackOff"}},
-                "lastState": {"terminated": {"exitCode": 1, "message": message}},
-            }]})
-        };
-        let text = refusal(&pod("1", crashes("the disk is another node's\n")));
-        assert_eq!(
-            text.as_deref(),
-            Some("its process ends with code 1: the disk is another node's")
-        );
-        let text = refusal(&pod("1", crashes(""))).expect("it ends");
-        assert!(
-            text.ends_with("see kubectl logs --previous main-queue-1"),
-            "{text}"
-        );
-        assert_eq!(refusal(&pod("1", json!({"phase": "Running"}))), None);
     }
 }

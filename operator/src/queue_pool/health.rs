@@ -2,21 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use super::ask::{Answer, Stage};
 use super::build::{self, Parts};
-use super::ended;
 use super::observe::Seen;
 use super::plan::Step;
 use crate::conditions::{Conditions, Reason, is_true};
 use crate::names;
+use crate::pool::startup::{self, Obstacle, START_DEADLINE};
 
-/// Time that a pod has to start: the default progress deadline of a Deployment.
-const START_DEADLINE: SignedDuration = SignedDuration::from_secs(600);
-
-/// Sets `Ready` and `Degraded`. `QuorumHealthy` must be set already.
+/// Sets `Ready` and `Degraded`, and explains pods that cannot start. `QuorumHealthy`, `Progressing`
+/// and `ScaleBlocked` must be set already.
 pub fn readiness(
     parts: &Parts<'_>,
     seen: &Seen,
@@ -36,12 +34,7 @@ pub fn readiness(
     let ready = pods.iter().filter(|pod| pod.ready).count();
     let updated = pods.iter().filter(|pod| pod.hash == hash).count();
     let desired = usize::try_from(spec.replicas).unwrap_or_default();
-    let mut text = format!("{ready} of {desired} nodes are ready, {updated} are as declared");
-    for (node, pod) in &seen.pods {
-        if let Some(refusal) = ended::refusal(pod) {
-            text += &format!("; node {node} does not stay up: {refusal}");
-        }
-    }
+    let text = format!("{ready} of {desired} nodes are ready, {updated} are as declared");
     let needed = queue
         .members
         .iter()
@@ -87,6 +80,14 @@ pub fn readiness(
         for type_ in ["Ready", "Progressing"] {
             conditions.set(type_, false, Reason::RolloutStalled, &text);
         }
+    }
+    let obstacles = seen.pods.iter().filter_map(|(node, found)| {
+        let outdated = pod(node).is_none_or(|pod| pod.hash != hash);
+        Some(Obstacle::of(found, seen.claims.get(node), now)?.outdated_if(outdated))
+    });
+    let stalled = startup::report(obstacles.collect(), conditions);
+    if let Some((reason, text)) = stalled.filter(|_| !conditions.is("ScaleBlocked")) {
+        conditions.set("ScaleBlocked", true, reason, text);
     }
 }
 

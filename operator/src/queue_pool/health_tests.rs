@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::conditions::find;
+use crate::pool::startup::tests::{UNBOUND, pending};
 use crate::queue_pool::ask::{Node, Overview};
 use crate::queue_pool::build::tests::with;
 use crate::queue_pool::plan::{Member, Observed, Pod, Queue};
@@ -175,4 +176,26 @@ fn a_pool_is_degraded_while_the_claim_of_a_member_is_being_deleted() {
     // The node has left the queue.
     seen.observed.queue = Some(Queue::default());
     assert_eq!(degraded(&seen), None);
+}
+
+#[test]
+fn a_queue_without_a_default_storage_class_is_stalled_and_names_the_remedy() {
+    let seen = only_node(
+        pending(UNBOUND),
+        json!({"metadata": {"name": "data-main-queue-1"}}),
+    );
+    let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(300).unwrap());
+    let step = Step::Wait("the queue does not answer yet".into());
+    with(|parts| readiness(parts, &seen, &step, None, &mut conditions));
+    conditions.summarize();
+    assert!(conditions.is("Stalled") && conditions.is("ScaleBlocked"));
+    assert!(conditions.is_not("Progressing") && conditions.is_not("Reconciling"));
+    for condition in conditions.finish(&[]) {
+        assert_eq!(condition.reason, "VolumeNotBound", "{condition:?}");
+        let text = condition.message;
+        assert!(
+            text.contains("data-main-queue-1") && text.contains("StorageClass"),
+            "{text}"
+        );
+    }
 }

@@ -144,7 +144,7 @@ pub async fn write(
             "ScaleBlocked",
             false,
             Reason::NotBlocked,
-            "nothing is in the way",
+            "no change is refused",
         ),
     }
     let ready = seen.observed.pods.values().filter(|pod| pod.ready).count();

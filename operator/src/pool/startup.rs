@@ -1,0 +1,303 @@
+//! Explains why pods cannot start, and what to do about it.
+//!
+//! A cause appears in the conditions as soon as Kubernetes reports it. It makes the pool `Stalled`
+//! only after a grace period, because Flux fails a release at once for that condition and most
+//! causes also occur briefly in a healthy start.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolumeClaim, Pod, PodCondition};
+use kube::ResourceExt;
+
+use crate::conditions::{Conditions, Reason};
+
+/// Without a StorageClass nothing is provisioned. Existing volumes are bound within 15 seconds.
+const NO_CLASS_GRACE: SignedDuration = SignedDuration::from_mins(1);
+/// Covers several retries of a provisioner, an image pull or a container's start.
+const RETRY_GRACE: SignedDuration = SignedDuration::from_mins(2);
+/// Lets an autoscaler add a machine, and ends before Helm's default timeout of five minutes.
+const SCHEDULING_GRACE: SignedDuration = SignedDuration::from_mins(4);
+/// The default progress deadline of a Deployment, for pods that give no cause.
+pub const START_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
+/// A container that ran for less than this has crashed. The kubelet resets its back-off after it.
+const STABLE_RUN: SignedDuration = SignedDuration::from_mins(10);
+/// Characters quoted from a message of Kubernetes, so that the remedy is not cut off.
+const QUOTED_CHARACTERS_MAX: usize = 500;
+/// Further pods that are named for the same reason.
+const NAMED_MAX: usize = 4;
+
+/// Why one pod cannot start.
+#[derive(Debug)]
+pub struct Obstacle {
+    pod: String,
+    reason: Reason,
+    /// The cause and the remedy.
+    text: String,
+    /// The grace period is over.
+    stalls: bool,
+}
+
+/// The reason, the text and the grace period.
+type Cause = (Reason, String, SignedDuration);
+
+impl Obstacle {
+    /// Examines a pod, and its volume claim if it has one.
+    pub fn of(
+        pod: &Pod,
+        claim: Option<&PersistentVolumeClaim>,
+        now: Timestamp,
+    ) -> Option<Obstacle> {
+        let status = pod.status.as_ref();
+        let ready = condition(pod, "Ready");
+        let ended = matches!(
+            status.and_then(|status| status.phase.as_deref()),
+            Some("Failed" | "Succeeded")
+        );
+        if ended
+            || pod.metadata.deletion_timestamp.is_some()
+            || ready.is_some_and(|ready| ready.status == "True")
+        {
+            return None;
+        }
+        let since = ready
+            .and_then(|ready| ready.last_transition_time.as_ref())
+            .or(pod.metadata.creation_timestamp.as_ref());
+        let waited = since.map_or(SignedDuration::ZERO, |since| now.duration_since(since.0));
+        let name = pod.name_any();
+        let mut containers = status.into_iter().flat_map(|status| {
+            let init = status.init_container_statuses.iter().flatten();
+            init.chain(status.container_statuses.iter().flatten())
+        });
+        let (reason, text, grace) = unscheduled(pod, claim).or_else(|| {
+            containers
+                .find_map(|one| crashing(&name, one, now).or_else(|| waiting(&name, one, waited)))
+        })?;
+        Some(Obstacle {
+            pod: name,
+            reason,
+            text,
+            stalls: waited >= grace,
+        })
+    }
+
+    /// Marks the pod as one that is being replaced, which may be the repair.
+    pub fn outdated_if(mut self, outdated: bool) -> Obstacle {
+        self.stalls &= !outdated;
+        self
+    }
+}
+
+fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
+    let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
+    conditions.find(|condition| condition.type_ == type_)
+}
+
+fn quote(message: Option<&str>) -> String {
+    let message = message.unwrap_or("no reason is given").trim();
+    let message = message.trim_end_matches('.');
+    message.chars().take(QUOTED_CHARACTERS_MAX).collect()
+}
+
+fn unscheduled(pod: &Pod, claim: Option<&PersistentVolumeClaim>) -> Option<Cause> {
+    let scheduled = condition(pod, "PodScheduled");
+    let has_machine = pod.spec.iter().any(|spec| spec.node_name.is_some());
+    if has_machine || scheduled.is_some_and(|scheduled| scheduled.status == "True") {
+        return None;
+    }
+    let message = scheduled.and_then(|scheduled| scheduled.message.as_deref());
+    // With WaitForFirstConsumer, a claim also stays unbound while the pod fits on no machine.
+    let about_volume = message.is_none_or(|message| {
+        [
+            "PersistentVolumeClaim",
+            "VolumeBinding",
+            "persistent volumes",
+            "free storage",
+        ]
+        .iter()
+        .any(|sign| message.contains(sign))
+    });
+    if let Some(cause) = claim.filter(|_| about_volume).and_then(unbound) {
+        return Some(cause);
+    }
+    let text = format!(
+        "it fits on no Kubernetes node ({}). Add a node, or change resources, nodeSelector, \
+         affinity or tolerations in spec.template",
+        quote(Some(message?))
+    );
+    Some((Reason::Unschedulable, text, SCHEDULING_GRACE))
+}
+
+fn unbound(claim: &PersistentVolumeClaim) -> Option<Cause> {
+    let name = claim.name_any();
+    let phase = claim
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    let class = claim
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.storage_class_name.as_deref());
+    let (text, grace) = match (phase, class) {
+        (Some("Bound"), _) => return None,
+        (Some("Lost"), _) => (
+            format!(
+                "the volume of its claim {name} is gone. Restore the PersistentVolume, or delete \
+                 the claim to have the node replaced"
+            ),
+            SignedDuration::ZERO,
+        ),
+        (_, None | Some("")) => (
+            format!(
+                "its volume claim {name} is not bound and has no StorageClass. Mark a \
+                 StorageClass as the default, or create a matching PersistentVolume. To name a \
+                 class in storage.storageClassName, delete the QueuePool and its unbound claims first"
+            ),
+            NO_CLASS_GRACE,
+        ),
+        (_, Some(class)) => (
+            format!(
+                "its volume claim {name} is not bound. Check that the StorageClass {class} exists \
+                 and can provide a volume; see `kubectl describe pvc {name}`"
+            ),
+            RETRY_GRACE,
+        ),
+    };
+    Some((Reason::VolumeNotBound, text, grace))
+}
+
+/// A crash loop alternates between running, terminated and waiting, and each state must count.
+fn crashing(pod: &str, container: &ContainerStatus, now: Timestamp) -> Option<Cause> {
+    let state = container.state.as_ref()?;
+    let last = container.last_state.as_ref()?.terminated.as_ref()?;
+    let run = last.started_at.as_ref().zip(last.finished_at.as_ref());
+    let was_short = run.is_some_and(|(start, end)| end.0.duration_since(start.0) < STABLE_RUN);
+    let crashes = if let Some(waiting) = &state.waiting {
+        waiting.reason.as_deref() == Some("CrashLoopBackOff")
+    } else if let Some(running) = &state.running {
+        let started = running.started_at.as_ref();
+        was_short && started.is_some_and(|start| now.duration_since(start.0) < RETRY_GRACE)
+    } else {
+        was_short && state.terminated.iter().any(|end| end.exit_code != 0)
+    };
+    if !crashes || container.ready {
+        return None;
+    }
+    let name = &container.name;
+    let text = if last.reason.as_deref() == Some("OOMKilled") {
+        format!(
+            "its container {name} keeps running out of memory. Raise the limit in \
+             spec.template.resources"
+        )
+    } else {
+        let message = last
+            .message
+            .as_deref()
+            .filter(|text| !text.trim().is_empty());
+        let message = message.map_or_else(String::new, |text| format!(" ({})", quote(Some(text))));
+        format!(
+            "its container {name} keeps exiting with code {}{message}. Correct what `kubectl logs \
+             --previous {pod} -c {name}` shows, or undo the last change",
+            last.exit_code
+        )
+    };
+    Some((Reason::CrashLoop, text, RETRY_GRACE))
+}
+
+fn waiting(pod: &str, container: &ContainerStatus, waited: SignedDuration) -> Option<Cause> {
+    let waiting = container.state.as_ref()?.waiting.as_ref()?;
+    let (image, message) = (&container.image, quote(waiting.message.as_deref()));
+    Some(match waiting.reason.as_deref()? {
+        "ErrImageNeverPull" => (
+            Reason::ImageNotLoaded,
+            format!(
+                "the image {image} is not on its machine, and the default repository is a \
+                 placeholder that is never pulled. Push the image to your registry and set \
+                 spec.image of the RelayCluster (chart value cluster.image), or load it onto every \
+                 machine"
+            ),
+            SignedDuration::ZERO,
+        ),
+        "ErrImagePull"
+        | "ImagePullBackOff"
+        | "InvalidImageName"
+        | "ImageInspectError"
+        | "RegistryUnavailable"
+        | "SignatureValidationFailed" => (
+            Reason::ImagePullFailed,
+            format!(
+                "the image {image} cannot be pulled ({message}). Check spec.image and \
+                 spec.imagePullSecrets of the RelayCluster, and that machines reach the registry"
+            ),
+            RETRY_GRACE,
+        ),
+        "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" => (
+            Reason::ContainerNotCreated,
+            format!(
+                "its container {} cannot be created ({message}). Correct that, or undo the last \
+                 change",
+                container.name
+            ),
+            RETRY_GRACE,
+        ),
+        // The kubelet reports failed mounts and network errors only in events.
+        "ContainerCreating" if waited >= RETRY_GRACE => (
+            Reason::ContainerNotCreated,
+            format!(
+                "its container is still being created, usually because a volume cannot be \
+                 attached or mounted. See the events in `kubectl describe pod {pod}`"
+            ),
+            START_DEADLINE,
+        ),
+        _ => return None,
+    })
+}
+
+/// Adds the obstacles to the conditions of a pool that is not ready. Call it after `Ready` is set.
+/// Returns the reason and the text if the pool is stalled by them.
+pub fn report(
+    mut obstacles: Vec<Obstacle>,
+    conditions: &mut Conditions<'_>,
+) -> Option<(Reason, String)> {
+    if obstacles.is_empty() || !conditions.is_not("Ready") {
+        return None;
+    }
+    obstacles.sort_by_key(|one| (!one.stalls, one.reason as usize, one.pod.clone()));
+    let groups = obstacles.chunk_by(|a, b| (a.stalls, a.reason) == (b.stalls, b.reason));
+    let text = groups.map(describe).collect::<Vec<_>>().join("; ");
+    if obstacles[0].stalls {
+        let reason = obstacles[0].reason;
+        for type_ in ["Ready", "Progressing"] {
+            conditions.set(type_, false, reason, &text);
+        }
+        return Some((reason, text));
+    }
+    conditions.append("Ready", &text);
+    for type_ in ["Progressing", "Degraded"] {
+        if conditions.is(type_) {
+            conditions.append(type_, &text);
+        }
+    }
+    None
+}
+
+/// Describes the first of several pods with the same reason, and names the others.
+fn describe(group: &[Obstacle]) -> String {
+    let (first, others) = (&group[0], &group[1..]);
+    let mut names: Vec<String> = others
+        .iter()
+        .take(NAMED_MAX)
+        .map(|one| one.pod.clone())
+        .collect();
+    if others.len() > NAMED_MAX {
+        names.push(format!("{} more", others.len() - NAMED_MAX));
+    }
+    let also = if names.is_empty() {
+        String::new()
+    } else {
+        format!(" (nor can {})", names.join(", "))
+    };
+    format!("pod {} cannot start{also}: {}", first.pod, first.text)
+}
+
+#[cfg(test)]
+#[path = "startup_tests.rs"]
+pub mod tests;
