@@ -289,7 +289,11 @@ fn membership(desired: &Desired, seen: &Observed, queue: &Queue) -> Option<Step>
     }
     if queue.members.len() > desired.replicas {
         // A lost one first, then one whose volume is too small, else the youngest on the fullest machine and in the fullest zone.
-        let victim = lost.last().copied();
+        let still_serves = |node: &u64| {
+            desired.losing_claims.contains(node) && seen.pods.get(node).is_some_and(|pod| pod.ready)
+        };
+        let down = lost.iter().copied().rfind(|node| !still_serves(node));
+        let victim = down.or(lost.last().copied());
         let crowded = || {
             let members = queue.members.iter();
             members.max_by_key(|(node, member)| {
@@ -298,7 +302,7 @@ fn membership(desired: &Desired, seen: &Observed, queue: &Queue) -> Option<Step>
             })
         };
         let node = victim.or_else(|| crowded().map(|(node, _)| *node))?;
-        return Some(match queue.settled || victim.is_some() {
+        return Some(match queue.settled || down.is_some() {
             true => Step::RemoveNode { node },
             false => Step::Wait("copies are brought in step before a node goes".into()),
         });
