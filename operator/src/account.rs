@@ -7,7 +7,7 @@ use k8s_openapi::NamespaceResourceScope;
 use kube::ResourceExt;
 use kube::api::Api;
 use kube::runtime::controller::Action;
-use resource::{ClusterRef, Condition, EventSink, RelayCluster, SubmissionAccount};
+use resource::{ClusterRef, Condition, EventSink, SubmissionAccount};
 use serde_json::json;
 
 use crate::config::named_cluster;
@@ -15,8 +15,8 @@ use crate::context::Context;
 use crate::domain::without_cluster;
 use crate::error::Error;
 use crate::kinds::Kind;
-use crate::place;
 use crate::ssa::{self, Controller};
+use crate::{lookup, place};
 
 /// The cluster may come, and nobody tells.
 const SOON: Duration = Duration::from_secs(30);
@@ -45,8 +45,10 @@ async fn check<K: Kind<Scope = NamespaceResourceScope>>(
     context: &Context,
 ) -> Result<Action, Error> {
     let (home, cluster) = named_cluster(reference, object.namespace());
-    let clusters: Api<RelayCluster> = Api::namespaced(context.client.clone(), &home);
-    if clusters.get_opt(&cluster).await?.is_some() {
+    if lookup::cluster(&context.client, &home, &cluster)
+        .await?
+        .is_some()
+    {
         return Ok(Action::requeue(AT_REST));
     }
     let generation = object.meta().generation;

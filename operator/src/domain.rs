@@ -19,7 +19,7 @@ use crate::config::cluster_of;
 use crate::context::Context;
 use crate::error::Error;
 use crate::ssa::{self, Controller};
-use crate::{dkim_key, place};
+use crate::{dkim_key, lookup, place};
 
 /// What waits for another controller, or for a person, looks again so soon.
 const SOON: Duration = Duration::from_secs(30);
@@ -33,8 +33,7 @@ const AT_REST: Duration = Duration::from_secs(600);
 /// Brings one domain a step on.
 pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Result<Action, Error> {
     let (home, cluster) = cluster_of(&domain);
-    let clusters: Api<RelayCluster> = Api::namespaced(context.client.clone(), &home);
-    let Some(cluster) = clusters.get_opt(&cluster).await? else {
+    let Some(cluster) = lookup::cluster(&context.client, &home, &cluster).await? else {
         refuse(&context, &domain, (&home, &cluster)).await?;
         return Ok(Action::requeue(SOON));
     };

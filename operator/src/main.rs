@@ -20,6 +20,7 @@
 //! names.rs        names, labels and annotations; template.rs: what people want of pods
 //! ssa.rs          how objects are written; conditions.rs: what is said of them; error.rs: when to try again
 //! gitops.rs       keeps Argo CD and Flux from pruning objects without an owner
+//! lookup.rs       reads objects whose names come from a spec
 //! relays.rs       the gateway for kubectl, and where it finds queues
 //! fail_point.rs   dies where a test wants it to
 //! http.rs         health and metrics; telemetry.rs and describe.rs say what
@@ -55,6 +56,7 @@ mod index;
 mod internal_ca;
 mod kinds;
 mod lease;
+mod lookup;
 mod names;
 mod network;
 mod node_pool;

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::error::Error;
 use crate::ssa::{self, Controller};
-use crate::{gitops, names};
+use crate::{gitops, lookup, names};
 
 const SECONDS_OF_A_DAY: u64 = 24 * 60 * 60;
 /// Type of the Secret with a cluster's CA.
@@ -80,7 +80,7 @@ pub async fn find_ca(
     cluster: &str,
 ) -> Result<Option<Pair>, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let found = secrets.get_opt(&names::ca_secret(cluster)).await?;
+    let found = lookup::get(&secrets, &names::ca_secret(cluster)).await?;
     let state = found.as_ref().map(state_of).transpose()?;
     Ok(state.as_ref().map(State::pair))
 }

@@ -13,7 +13,7 @@ use resource::seal::{Bound, Sealed, SealingKey, SealingKeys};
 use crate::context::Context;
 use crate::dkim_key::private_key;
 use crate::error::Error;
-use crate::names;
+use crate::{lookup, names};
 
 /// What was sealed, by namespace and name of the DkimKey.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ pub async fn seal(
         return Ok(remembered);
     }
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
-    let secret = secrets.get_opt(&key.spec.secret_name).await?;
+    let secret = lookup::get(&secrets, &key.spec.secret_name).await?;
     let Some(private) = secret.and_then(|secret| private_key(&secret).ok()) else {
         return Ok(None);
     };

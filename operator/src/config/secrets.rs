@@ -11,6 +11,7 @@ use kube::ResourceExt;
 use kube::api::Api;
 
 use crate::context::Context;
+use crate::lookup;
 
 /// What a Secret gives.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +106,7 @@ pub async fn made<T: Clone + Send + 'static>(
         None => None,
     };
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), wanted.namespace);
-    let answer = secrets.get_opt(wanted.secret).await;
+    let answer = lookup::get(&secrets, wanted.secret).await;
     let answered = answer.is_ok();
     let (version, found) = match answer {
         Ok(Some(secret)) => {

@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use crate::context::Context;
 use crate::deletion::delete;
 use crate::error::Error;
-use crate::names;
 use crate::ssa;
+use crate::{lookup, names};
 
 /// What a DkimKey is made for.
 pub struct Order<'a> {
@@ -125,7 +125,7 @@ pub async fn adopt(context: &Context, order: &Order<'_>, keys: &[DkimKey]) -> Re
         let owner = order.domain.uid();
         if owner.is_some() && notes.get(names::KEY_OWNER) == owner.as_ref() {
             // A private key does not come back, and a list may be old or lack one: the DkimKey is asked for by name.
-            let there = objects.get_opt(&object_name(order, selector)).await?;
+            let there = lookup::get(&objects, &object_name(order, selector)).await?;
             if there.is_some_and(|key| key.spec.secret_name == name) {
                 continue;
             }

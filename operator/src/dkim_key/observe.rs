@@ -16,7 +16,7 @@ use super::verify::{self, Found, Looks};
 use crate::conditions::{find, is_true};
 use crate::context::Context;
 use crate::error::Error;
-use crate::names;
+use crate::{lookup, names};
 use key_lifecycle::{self, Key, Record, State, Wish};
 
 /// The keys of a domain.
@@ -62,7 +62,7 @@ pub async fn observe(
         {
             continue;
         }
-        let secret = secrets.get_opt(&object.spec.secret_name).await?;
+        let secret = lookup::get(&secrets, &object.spec.secret_name).await?;
         keys.push(one(object, secret));
     }
     // The oldest first, so that what is told of them has an order.
@@ -120,7 +120,7 @@ pub async fn imported(
     secret: &str,
 ) -> Result<Result<PublicKey, String>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
-    Ok(match secrets.get_opt(secret).await? {
+    Ok(match lookup::get(&secrets, secret).await? {
         Some(secret) => keymaker::public_key(&secret),
         None => Err("it is not there".into()),
     })

@@ -14,7 +14,7 @@ use resource::RelayCluster;
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::{fail_point, names, pki, place};
+use crate::{fail_point, lookup, names, pki, place};
 
 mod nodes;
 mod status;
@@ -162,7 +162,7 @@ async fn read_source(
         return Ok(Source::Generated);
     };
     let (namespace, _) = place(cluster)?;
-    let imported = match secrets.get_opt(own).await? {
+    let imported = match lookup::get(secrets, own).await? {
         Some(found) => Ca::import(&pki::entries(&found), domain, SystemTime::now()),
         None => Err(format!(
             "it does not exist; create it in the namespace {namespace}"

@@ -19,8 +19,8 @@ use crate::conditions::{Conditions, Reason};
 use crate::context::Context;
 use crate::error::Error;
 use crate::names::{self, PoolName};
-use crate::pki;
 use crate::ssa::{self, Controller};
+use crate::{lookup, pki};
 
 /// Where a pool's certificates come from.
 pub struct Provided {
@@ -197,8 +197,7 @@ pub async fn judge(
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let (mut missing, mut ends) = (Vec::new(), BTreeMap::new());
     for name in edge::certificates(&provided.pool) {
-        match secrets
-            .get_opt(&name)
+        match lookup::get(&secrets, &name)
             .await?
             .as_ref()
             .and_then(pki::certificate)

@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
 use crate::image::require_architectures;
+use crate::lookup;
 use crate::names::{self, PoolName};
 use crate::network;
 use crate::pki;
@@ -298,8 +299,8 @@ async fn home(
     owners: &Value,
     conditions: &mut Conditions<'_>,
 ) -> Result<Option<ClusterKey>, Error> {
-    let clusters: Api<RelayCluster> = Api::namespaced(context.client.clone(), &name.namespace);
-    let Some(cluster) = clusters.get_opt(&name.cluster).await? else {
+    let Some(cluster) = lookup::cluster(&context.client, &name.namespace, &name.cluster).await?
+    else {
         let text = format!(
             "there is no RelayCluster {} in this namespace: apply one, or name another in clusterRef",
             name.cluster

@@ -26,9 +26,9 @@ use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
 use crate::names::{self, Component, PoolName};
-use crate::pki;
 use crate::pool::build::queue_of;
 use crate::pool::renew_leaf;
+use crate::{lookup, pki};
 
 /// Between two looks at what is left.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -141,7 +141,7 @@ pub fn declared(cluster: &RelayCluster) -> Result<String, Error> {
 /// A cluster that was deleted, as it was declared last.
 pub async fn remembered(context: &Context, name: &PoolName) -> Result<Option<RelayCluster>, Error> {
     let bundles: Api<ConfigMap> = Api::namespaced(context.client.clone(), &name.namespace);
-    let bundle = bundles.get_opt(&names::ca_bundle(&name.cluster)).await?;
+    let bundle = lookup::get(&bundles, &names::ca_bundle(&name.cluster)).await?;
     let Some(text) =
         bundle.and_then(|bundle| bundle.annotations().get(names::LAST_DECLARED).cloned())
     else {

@@ -36,7 +36,7 @@ use crate::pool::maintenance::Schedule;
 use crate::pool::refusal::Refusal;
 use crate::pool::{image_of, of_cluster};
 use crate::ssa::{self, Controller};
-use crate::{network, pki, place};
+use crate::{lookup, network, pki, place};
 
 mod act;
 mod ask;
@@ -126,8 +126,7 @@ async fn look(
         let text = text.collect::<Vec<_>>().join("; ");
         status::refuse(context, pool, &name, Some((reason, text)), held.as_deref()).await
     };
-    let clusters: Api<RelayCluster> = Api::namespaced(context.client.clone(), namespace);
-    let cluster = match clusters.get_opt(&name.cluster).await? {
+    let cluster = match lookup::cluster(&context.client, namespace, &name.cluster).await? {
         // Its nodes are needed until its mail is delivered.
         None if held.is_some() => leftover::remembered(context, &name).await?,
         found => found,
