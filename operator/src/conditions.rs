@@ -9,6 +9,11 @@ mod table;
 pub use table::Reason;
 use table::{REASONS, TYPES};
 
+/// Bytes of a message. The API server refuses the whole status if one exceeds 32,768 characters.
+const MESSAGE_BYTES_MAX: usize = 8192;
+/// Marks the end of a text that was cut.
+const CUT: &str = "…";
+
 impl Reason {
     /// As it stands in the status.
     pub fn text(self) -> String {
@@ -73,8 +78,7 @@ impl<'a> Conditions<'a> {
             observed_generation: self.generation,
             last_transition_time: since,
             reason,
-            // A name that somebody wrote may be a key in the wrong place.
-            message: keys::hide(&message).into_owned(),
+            message: sanitize(&message, MESSAGE_BYTES_MAX),
         });
     }
 
@@ -126,6 +130,30 @@ impl<'a> Conditions<'a> {
     }
 }
 
+/// Prepares text for a status or an event: hides keys, escapes what is not printable, and cuts it
+/// to `bytes_max`. Such text quotes tenants, name servers and containers.
+pub fn sanitize(text: &str, bytes_max: usize) -> String {
+    let mut safe = String::new();
+    // A name that somebody wrote may be a key in the wrong place.
+    for c in keys::hide(text).chars() {
+        if c.is_ascii_graphic() {
+            safe.push(c);
+        } else {
+            safe.extend(c.escape_debug());
+        }
+        if safe.len() > bytes_max {
+            safe.truncate(safe.floor_char_boundary(bytes_max - CUT.len()));
+            return safe + CUT;
+        }
+    }
+    safe
+}
+
+/// Whether a condition was set with this text.
+pub fn says(condition: &Condition, text: &str) -> bool {
+    condition.message == sanitize(text, MESSAGE_BYTES_MAX)
+}
+
 /// A time as the API has it: whole seconds.
 pub fn stamp(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
@@ -169,5 +197,28 @@ mod tests {
         assert!(third.is("Ready"));
         let third = third.finish(&[]);
         assert_eq!(third[0].last_transition_time, "1970-01-01T00:00:30Z");
+    }
+
+    #[test]
+    fn a_message_is_escaped_and_fits_into_a_status() {
+        let stored = |text: &str| {
+            let mut conditions = Conditions::new(&[], Some(1), at(0));
+            conditions.set("Ready", false, Reason::Invalid, text);
+            let condition = conditions.finish(&[]).remove(0);
+            assert!(says(&condition, text));
+            condition.message
+        };
+        assert_eq!(
+            stored("\"grün\" a\u{202e}b\u{2028}\x1b[2J\n"),
+            r#""grün" a\u{202e}b\u{2028}\u{1b}[2J\n"#
+        );
+        assert_eq!(stored(&"x ".repeat(40_000)).len(), MESSAGE_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_long_text_is_cut_between_two_characters_and_says_so() {
+        assert_eq!(sanitize("12345678", 8), "12345678");
+        assert_eq!(sanitize("123456789", 8), "12345…");
+        assert_eq!(sanitize("12\u{1F4EE}\u{1F4EE}", 8), "12…");
     }
 }

@@ -17,6 +17,7 @@ use proto::pki::{self, Pair};
 use proto::tls::NodeTls;
 use tokio::time::Instant;
 
+use crate::conditions::sanitize;
 use crate::error::{Backoff, Error};
 use crate::index::Index;
 use crate::names;
@@ -25,8 +26,6 @@ use crate::names;
 const OWN_CERTIFICATE: Duration = Duration::from_secs(24 * 60 * 60);
 /// The API server takes no event whose note is longer, octets (events.k8s.io/v1).
 const NOTE_OCTETS_MAX: usize = 1024;
-/// What stands at the end of a note that was cut.
-const CUT: &str = "…";
 
 /// See the module.
 pub struct Context {
@@ -220,7 +219,7 @@ impl Context {
         let event = Event {
             type_,
             reason: reason.into(),
-            note: Some(shortened(keys::hide(&note).into_owned())),
+            note: Some(sanitize(&note, NOTE_OCTETS_MAX)),
             action: reason.into(),
             secondary: None,
         };
@@ -229,15 +228,6 @@ impl Context {
             tracing::warn!(%error, reason, "an event could not be written");
         }
     }
-}
-
-/// A note that the API server takes. The whole of it stands in a condition, as a rule.
-fn shortened(mut note: String) -> String {
-    if note.len() > NOTE_OCTETS_MAX {
-        note.truncate(note.floor_char_boundary(NOTE_OCTETS_MAX - CUT.len()));
-        note.push_str(CUT);
-    }
-    note
 }
 
 #[cfg(test)]
@@ -250,18 +240,5 @@ mod tests {
         let (number, text) = (caches.of_type::<u32>(), caches.of_type::<String>());
         assert!(Arc::ptr_eq(&number, &caches.of_type()));
         assert!(Arc::ptr_eq(&text, &caches.of_type()));
-    }
-
-    #[test]
-    fn a_long_note_is_cut_between_two_characters_and_says_so() {
-        let fits = "x".repeat(NOTE_OCTETS_MAX);
-        assert_eq!(shortened(fits.clone()), fits);
-        assert_eq!(shortened(format!("{fits}x")).len(), NOTE_OCTETS_MAX);
-        for shift in 0..4 {
-            let note = "x".repeat(shift) + &"\u{1F4EE}".repeat(300);
-            let cut = shortened(note.clone());
-            assert!(cut.len() <= NOTE_OCTETS_MAX && cut.len() > NOTE_OCTETS_MAX - 4);
-            assert!(note.starts_with(cut.strip_suffix(CUT).expect("it says so")));
-        }
     }
 }

@@ -14,7 +14,7 @@ use resource::{
 };
 use serde_json::json;
 
-use crate::conditions::{Conditions, Reason, find, is_true};
+use crate::conditions::{Conditions, Reason, find, is_true, sanitize, says};
 use crate::config::cluster_of;
 use crate::context::Context;
 use crate::error::Error;
@@ -81,7 +81,7 @@ pub fn without_cluster(
     let text = format!(
         "there is no RelayCluster {home}/{cluster}: apply one, or name another in clusterRef"
     );
-    if find(before, "Accepted").is_some_and(|old| old.message == text) {
+    if find(before, "Accepted").is_some_and(|old| says(old, &text)) {
         return None;
     }
     let mut conditions = Conditions::new(before, generation, Timestamp::now());
@@ -200,7 +200,7 @@ async fn look(
     name: &str,
     value: &str,
 ) -> Result<(DnsState, Vec<String>), Error> {
-    /// Texts that are shown, and characters of each.
+    /// Texts that are shown, and bytes of each.
     const SHOWN: (usize, usize) = (4, 512);
     let authorities = context.authorities(&cluster.spec.dns.resolvers)?;
     Ok(match authorities.txt_by_resolver(name).await {
@@ -209,7 +209,7 @@ async fn look(
             let shown = texts
                 .iter()
                 .take(SHOWN.0)
-                .map(|text| text.chars().take(SHOWN.1).collect());
+                .map(|text| sanitize(text, SHOWN.1));
             (
                 if there {
                     DnsState::Present

@@ -15,7 +15,7 @@ use super::named_cluster;
 use super::progress::Progress;
 use super::secrets::{Found, Made, Results, Wanted, made};
 use super::status::{self, Sent};
-use crate::conditions::{Conditions, Reason, find};
+use crate::conditions::{Conditions, Reason, find, says};
 use crate::context::Context;
 use crate::error::Error;
 use crate::place;
@@ -154,7 +154,7 @@ pub async fn tell(
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
     let (revision, waits) = match &verdict.secret {
         Err((reason, text)) => {
-            if find(&before.conditions, "Accepted").is_none_or(|old| old.message != *text) {
+            if find(&before.conditions, "Accepted").is_none_or(|old| !says(old, text)) {
                 context.warn(sink, &reason.text(), text.clone()).await;
             }
             for condition in CONDITIONS {

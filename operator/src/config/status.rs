@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::accounts::Verdict;
 use super::progress::Progress;
-use crate::conditions::{Conditions, Reason, find, is_true};
+use crate::conditions::{Conditions, Reason, find, is_true, says};
 use crate::context::Context;
 use crate::error::Error;
 use crate::place;
@@ -77,7 +77,7 @@ pub async fn tell_domain(
         Err(refusal) => {
             let (reason, text) = (reason(refusal), refusal.to_string());
             let mut old = before.conditions.iter();
-            if !old.any(|old| old.type_ == "Accepted" && old.message == text) {
+            if !old.any(|old| old.type_ == "Accepted" && says(old, &text)) {
                 // By its own reason: of two events with the same one within minutes only the first one's text is kept.
                 context.warn(domain, &reason.text(), text.clone()).await;
             }
@@ -215,7 +215,7 @@ pub async fn tell_account(
         }
         (Some((reason, text)), _) => {
             let mut old = before.conditions.iter();
-            if !old.any(|old| old.type_ == "Accepted" && old.message == *text) {
+            if !old.any(|old| old.type_ == "Accepted" && says(old, text)) {
                 context.warn(account, &reason.text(), text.clone()).await;
             }
             conditions.set("Accepted", false, *reason, text.clone());

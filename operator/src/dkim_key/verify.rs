@@ -11,9 +11,11 @@ use resource::{DnsState, KeyCheck};
 use key_lifecycle::Record;
 use tokio::time::Instant;
 
+use crate::conditions::sanitize;
+
 /// Servers that are named in a text for people.
 const NAMED_MAX: usize = 4;
-/// Texts of a record that are shown, and characters of each.
+/// Texts of a record that are shown, and bytes of each.
 const SHOWN: (usize, usize) = (4, 512);
 
 /// What was found.
@@ -117,7 +119,7 @@ pub fn judge(key: &PublicKey, said: &[(String, TxtAnswer)]) -> Found {
             TxtAnswer::Found { texts, ttl: own } => {
                 ttl = Some(ttl.map_or(*own, |ttl| ttl.max(*own)));
                 for text in texts {
-                    let shown: String = text.chars().take(SHOWN.1).collect();
+                    let shown = sanitize(text, SHOWN.1);
                     if observed.len() < SHOWN.0 && !observed.contains(&shown) {
                         observed.push(shown);
                     }

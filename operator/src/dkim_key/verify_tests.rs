@@ -186,3 +186,9 @@ async fn verify_by_resolver(authorities: &Authorities, name: &str, key: &PublicK
         .await
         .record
 }
+
+#[test]
+fn what_a_name_server_says_is_escaped() {
+    let said = [("ns".to_owned(), found(&["a\u{202e}\x1bb"]))];
+    assert_eq!(judge(&key(), &said).observed, [r"a\u{202e}\u{1b}b"]);
+}

@@ -17,7 +17,7 @@ use resource::encode::Fault;
 use resource::{Condition, EdgePool, QueuePool, RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
-use crate::conditions::{Conditions, Reason, find, is_true};
+use crate::conditions::{Conditions, Reason, find, is_true, says};
 use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
@@ -155,7 +155,7 @@ async fn warn_once<K>(
 ) where
     K: kube::Resource<DynamicType = ()>,
 {
-    if before.iter().all(|old| old.message != text) {
+    if before.iter().all(|old| !says(old, &text)) {
         context.warn(object, reason, text).await;
     }
 }

@@ -5,7 +5,7 @@ use kube::Resource;
 use kube::core::Status;
 use resource::Condition;
 
-use crate::conditions::{Conditions, Reason};
+use crate::conditions::{Conditions, Reason, says};
 use crate::context::Context;
 use crate::error::Error;
 
@@ -59,7 +59,7 @@ impl Refusal {
     where
         K: Resource<DynamicType = ()>,
     {
-        if before.iter().any(|old| old.message == self.text) {
+        if before.iter().any(|old| says(old, &self.text)) {
             return;
         }
         context

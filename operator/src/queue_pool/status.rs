@@ -13,7 +13,7 @@ use super::build::Parts;
 use super::health;
 use super::observe::Seen;
 use super::plan::Step;
-use crate::conditions::{Conditions, Reason};
+use crate::conditions::{Conditions, Reason, says};
 use crate::context::Context;
 use crate::error::Error;
 use crate::names::{self, PoolName};
@@ -82,7 +82,7 @@ fn undone(
 /// An event of what is in the way, unless the condition says so already.
 async fn warn_once(context: &Context, pool: &QueuePool, text: &str) {
     let mut old = pool.status.iter().flat_map(|status| &status.conditions);
-    if !old.any(|old| old.type_ == "ScaleBlocked" && old.message == text) {
+    if !old.any(|old| old.type_ == "ScaleBlocked" && says(old, text)) {
         context.warn(pool, "ScaleBlocked", text.to_owned()).await;
     }
 }
