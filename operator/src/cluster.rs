@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::Api;
 use kube::runtime::controller::Action;
+use resource::encode::{self, Named};
 use resource::{DeliveryPool, EdgePool, QueuePool, RelayCluster, Retention};
 use serde_json::json;
 
@@ -93,6 +94,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     }
     let schedule = Schedule::of(&cluster, Timestamp::now());
     schedule.report(&mut conditions);
+    report_invalid(&cluster, &mut conditions);
     conditions.summarize();
     let show = |(ready, desired): (i32, i32)| format!("{ready}/{desired}");
     let mut status = json!({
@@ -130,6 +132,20 @@ fn report_counts(counts: &[(i32, i32); 3], queue: &[QueuePool], conditions: &mut
             conditions.set("Ready", false, Reason::PodsNotReady, text);
         }
         () => conditions.set("Ready", true, Reason::AsDeclared, text),
+    }
+}
+
+/// Nodes keep their configuration while the spec is invalid, so their readiness says nothing of it.
+fn report_invalid(cluster: &RelayCluster, conditions: &mut Conditions<'_>) {
+    let of = Named {
+        namespace: "",
+        name: "",
+        generation: 0,
+    };
+    if let Err(faults) = encode::relay_cluster(of, &cluster.spec) {
+        let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
+        let text = format!("no configuration reaches the nodes: {}", faults.join("; "));
+        conditions.set("Ready", false, Reason::Invalid, text);
     }
 }
 
@@ -221,5 +237,17 @@ mod tests {
         assert_eq!(image_of(&cluster, "new"), "old");
         cluster.spec.image = Some("declared".into());
         assert_eq!(image_of(&cluster, "new"), "declared");
+    }
+
+    #[test]
+    fn a_cluster_whose_configuration_is_refused_is_not_ready() {
+        for (resolver, refused) in [("192.0.2.1", false), ("not an address", true)] {
+            let spec = serde_json::from_value(json!({"dns": {"resolvers": [resolver]}})).unwrap();
+            let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+            conditions.set("Ready", true, Reason::AsDeclared, "all pods are ready");
+            report_invalid(&RelayCluster::new("postroad", spec), &mut conditions);
+            conditions.summarize();
+            assert_eq!(conditions.is("Stalled"), refused);
+        }
     }
 }

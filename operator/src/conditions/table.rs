@@ -206,7 +206,7 @@ reasons! {
         "Do what the message says.";
     ReissuingCertificates: "The CA is being rotated: nodes are getting certificates of the new CA.",
         "Wait. If it lasts, repair or delete the pods that the message names.";
-    Rejected: "A node cannot use the configuration, a quota or a policy of Kubernetes does not permit an object, or somebody else's Secret has a name that the operator needs.",
+    Rejected: "A node cannot use the configuration, a namespace declares too much, a quota or a policy of Kubernetes does not permit an object, or somebody else's Secret has a name that the operator needs.",
         "The message has the cause. Upgrade nodes whose image is older than the operator; raise the quota, change the policy, or remove the Secret.";
     RetiringCA: "The CA is being rotated: nodes are getting a bundle without the previous CA.",
         "Wait. If it lasts, repair or delete the pods that the message names.";

@@ -19,6 +19,11 @@ use crate::index::smart_host_logins;
 
 /// Secrets that are read at once. The API server gives each client a fair share and lets the rest wait.
 const READ_AT_ONCE: usize = 16;
+/// Characters of an account's user name: `status.username` holds no more.
+const USERNAME_CHARACTERS_MAX: usize = 254;
+/// Bytes of a smart host's credentials, leaving room for the seal. The queue would refuse a larger
+/// document, and the changes of all other tenants with it.
+const CREDENTIAL_BYTES_MAX: usize = resource::document::BODY_OCTETS_MAX - 1024;
 /// Keys in the Secret of an account, and of a smart host.
 const PASSWORD: &str = "password";
 const PREVIOUS_PASSWORD: &str = "previousPassword";
@@ -150,12 +155,21 @@ impl<T: Clone> Read<T> {
 /// What is wrong with it, for people.
 fn login(secret: &Secret, salt: [u8; SALT_OCTETS]) -> Result<AccountSecret, String> {
     let password = text(secret, PASSWORD)?.ok_or_else(|| format!("has no `{PASSWORD}`"))?;
+    let username = text(secret, USERNAME)?;
+    if username
+        .as_ref()
+        .is_some_and(|name| name.chars().count() > USERNAME_CHARACTERS_MAX)
+    {
+        return Err(format!(
+            "has a `{USERNAME}` of more than {USERNAME_CHARACTERS_MAX} characters"
+        ));
+    }
     let previous = text(secret, PREVIOUS_PASSWORD)?;
     let previous = previous.filter(|previous| *previous != password);
     let passwords = [Some(password), previous];
     let verifiers = passwords.iter().flatten();
     Ok(AccountSecret {
-        username: text(secret, USERNAME)?,
+        username,
         verifiers: verifiers
             .map(|password| Verifier::of_password(password, salt))
             .collect(),
@@ -252,12 +266,18 @@ fn credential(secret: &Secret) -> Result<SecretBody, String> {
             ));
         }
     };
-    Ok(SecretBody {
+    let body = SecretBody {
         username: text(secret, USERNAME)?.unwrap_or_default(),
         password,
         client_secret,
         certificate,
-    })
+    };
+    if body.encoded_len() > CREDENTIAL_BYTES_MAX {
+        return Err(format!(
+            "holds more than {CREDENTIAL_BYTES_MAX} bytes of credentials; shorten its certificate chain"
+        ));
+    }
+    Ok(body)
 }
 
 #[cfg(test)]

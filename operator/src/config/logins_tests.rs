@@ -59,6 +59,31 @@ fn a_secret_that_two_smart_hosts_name_has_a_text_for_each() {
     assert!(fault.starts_with("has no `password`"), "{fault}");
 }
 
+/// Either would fail a write that other tenants depend on.
+#[test]
+fn a_secret_that_fits_no_document_or_status_is_refused() {
+    let name = "a".repeat(USERNAME_CHARACTERS_MAX + 1);
+    let account = |name: &str| {
+        login(
+            &secret(&[(PASSWORD, "p"), (USERNAME, name)]),
+            [3; SALT_OCTETS],
+        )
+    };
+    assert!(account(&name[1..]).is_ok());
+    assert!(account(&name).unwrap_err().contains("more than 254"));
+
+    let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
+    let pair = proto::pki::make_ca("test", now, life).unwrap();
+    let chain = |length: usize| {
+        let chain = pair.certificate.repeat(length);
+        let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);
+        credential(&secret(&[(certificate, &chain), (key, &pair.key)]))
+    };
+    assert!(chain(5).is_ok());
+    assert!(chain(200).unwrap_err().contains("bytes of credentials"));
+    assert!(credential(&secret(&[(PASSWORD, &"p".repeat(40_000))])).is_err());
+}
+
 /// An API server that has every Secret, and notes which ones it gave.
 fn api_server(asked: &Arc<Mutex<BTreeSet<String>>>) -> Client {
     let asked = asked.clone();

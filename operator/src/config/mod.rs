@@ -10,7 +10,7 @@
 //! compile.rs   to documents; accounts.rs: those of accounts; pure
 //! sinks.rs     EventSinks, from the resource to its status
 //! seal.rs      private keys on their way
-//! push.rs      to the queue, what differs
+//! push.rs      to the queue, what differs; quota.rs: how much one namespace may declare
 //! retire.rs    what stays of domains that are declared no more while mail waits
 //! progress.rs  which nodes have it; pure
 //! tell.rs      who is told; status.rs: what
@@ -26,8 +26,8 @@ use kube::api::Api;
 use kube::runtime::controller::Action;
 use resource::seal::SealingKey;
 use resource::{
-    ClusterRef, DeliveryPool, DkimKey, NamespacesFrom, QueuePool, RelayCluster, RelayDomain,
-    SubmissionAccount,
+    ClusterRef, DeliveryPool, DkimKey, Document, NamespacesFrom, QueuePool, RelayCluster,
+    RelayDomain, SubmissionAccount,
 };
 use tokio::time::Instant;
 
@@ -45,6 +45,7 @@ mod issuer;
 mod logins;
 mod progress;
 mod push;
+mod quota;
 mod retire;
 mod seal;
 mod secrets;
@@ -55,6 +56,7 @@ mod tell;
 use compile::{Accepted, Compiled, Declared, Labels, SealedKey, Sealing};
 use logins::{Naming, Reader};
 use push::{Known, Pushed};
+use quota::OverQuota;
 use tell::StatusWriter;
 
 /// All domains are judged this often, also when nothing changes.
@@ -73,6 +75,8 @@ const WAITS_LONG: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Pushes {
     known: Mutex<HashMap<String, Known>>,
+    /// The documents of the last write that succeeded. Unlike `known`, they survive an error.
+    written: Mutex<HashMap<String, Arc<[Document]>>>,
     labels: Mutex<HashMap<String, Asked>>,
 }
 
@@ -105,7 +109,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     // Before any Secret is read: who is refused has none of theirs looked into.
     let judged = compile::judge_domains(compile::home(&cluster), &domains, &labels);
     let accepted = compile::accepted(&domains, &judged);
-    let sealed = sealed_keys(&context, with.as_ref(), queue.as_ref(), &keys, &accepted).await?;
+    let sealed = sealed_keys(&context, with.as_ref(), queue.as_ref(), &keys, &accepted).await;
     let key = names::trust_domain(namespace, name);
     let reader = Reader {
         cluster: &key,
@@ -159,8 +163,9 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         }
     };
     let sinks = sinks::add(&context, &reader, &naming, sinks, &mut compiled).await;
+    let over_quota = OverQuota::of(&compiled.documents, namespace);
     let pushed = match &queue {
-        Some(queue) => write(&context, &cluster, queue, &compiled).await,
+        Some(queue) => write(&context, &cluster, queue, &compiled, &over_quota).await,
         None => Err(Error::NotYet("the cluster's queue is not there yet".into())),
     };
     let told = StatusWriter {
@@ -172,13 +177,24 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         credentials: &credentials,
         sinks: &sinks,
         compiled: &compiled,
+        over_quota: &over_quota,
         queue: queue.as_ref().map_or("", |queue| &queue.name),
+    };
+    let pushes = context.cache::<Pushes>();
+    let written = {
+        let mut written = pushes
+            .written
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if pushed.is_ok() {
+            written.insert(key.clone(), compiled.documents.as_slice().into());
+        }
+        written.get(&key).cloned()
     };
     match pushed {
         Ok(pushed) => {
             let changed = pushed.known.changed;
             let waits = told.with(&pushed, cluster_id.as_deref()).await?;
-            let pushes = context.cache::<Pushes>();
             let mut known = pushes.known.lock().unwrap_or_else(PoisonError::into_inner);
             known.insert(key, pushed.known);
             Ok(Action::requeue(match waits {
@@ -187,8 +203,12 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
             }))
         }
         Err(error) => {
-            told.without(&error.to_string(), cluster_id.as_deref())
-                .await?;
+            told.without(
+                &error.to_string(),
+                cluster_id.as_deref(),
+                written.as_deref(),
+            )
+            .await?;
             Err(error)
         }
     }
@@ -255,14 +275,21 @@ async fn sealed_keys<'a>(
     queue: Option<&Queue>,
     keys: &[&'a DkimKey],
     accepted: &Accepted<'_>,
-) -> Result<Vec<SealedKey<'a>>, Error> {
+) -> Vec<SealedKey<'a>> {
     let mut sealed = Vec::new();
     for object in keys.iter().copied() {
         let made = match (with, queue) {
             (None, _) => Sealing::NotNow,
             (Some(with), Some(queue)) if compile::signs(object, accepted).is_some() => {
-                let made = seal::seal(context, with, &queue.id, object).await?;
-                made.map_or(Sealing::Nothing, Sealing::Sealed)
+                match seal::seal(context, with, &queue.id, object).await {
+                    Ok(made) => made.map_or(Sealing::Nothing, Sealing::Sealed),
+                    // One tenant's Secret must not hold up the configuration of all.
+                    Err(error) => {
+                        let (namespace, key) = (object.namespace(), object.name_any());
+                        tracing::warn!(namespace, key, %error, "cannot read a DKIM key");
+                        Sealing::NotNow
+                    }
+                }
             }
             _ => Sealing::Nothing,
         };
@@ -271,7 +298,7 @@ async fn sealed_keys<'a>(
             sealed: made,
         });
     }
-    Ok(sealed)
+    sealed
 }
 
 /// Namespace and name of the cluster that a domain belongs to.
@@ -358,6 +385,7 @@ async fn write(
     cluster: &RelayCluster,
     queue: &Queue,
     compiled: &Compiled,
+    over_quota: &OverQuota,
 ) -> Result<Pushed, Error> {
     let (namespace, name) = place(cluster)?;
     let Some(ca) = pki::find_ca(&context.client, namespace, name).await? else {
@@ -372,5 +400,12 @@ async fn write(
         let mut known = pushes.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.remove(&key)
     };
-    push::push(&client, known, &compiled.documents, &compiled.kept).await
+    push::push(
+        &client,
+        known,
+        &compiled.documents,
+        &compiled.kept,
+        over_quota,
+    )
+    .await
 }

@@ -8,6 +8,7 @@ use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, PutConfigOutcome};
 use resource::{Audience, Document};
 use tokio::time::Instant;
 
+use super::quota::OverQuota;
 use super::retire::{self, Retirements};
 use crate::error::Error;
 
@@ -69,10 +70,17 @@ impl Known {
     }
 
     /// What has to be written so that the queue holds these documents and no others of ours, but for those that it keeps.
-    fn change(&self, wanted: &[Document], kept: &BTreeSet<String>) -> PutChange {
+    fn change(
+        &self,
+        wanted: &[Document],
+        kept: &BTreeSet<String>,
+        over_quota: &OverQuota,
+    ) -> PutChange {
         let upserts: Vec<ConfigDocument> = wanted
             .iter()
             .map(wire)
+            // Writing a retired document is how a domain is deleted.
+            .filter(|one| over_quota.refusal(&one.key).is_none() || self.retired.has(&one.key))
             .filter(|one| {
                 self.documents
                     .get(&one.key)
@@ -140,6 +148,7 @@ pub async fn push(
     known: Option<Known>,
     wanted: &[Document],
     kept: &BTreeSet<String>,
+    over_quota: &OverQuota,
 ) -> Result<Pushed, Error> {
     let client = queue.config();
     let call = |error: proto::client::CallError| Error::Queue(error.to_string());
@@ -156,7 +165,7 @@ pub async fn push(
     let stays = retire::look(queue, &mut known, wanted).await?;
     // A domain that is another's from now on is free before it is taken.
     let all = [stays.documents.as_slice(), wanted].concat();
-    let mut change = known.change(&all, &(kept | &stays.keys));
+    let mut change = known.change(&all, &(kept | &stays.keys), over_quota);
     if change.upserts.is_empty() && change.deletes.is_empty() {
         return Ok(Pushed {
             known,
@@ -173,7 +182,7 @@ pub async fn push(
             domains = stays.documents.len(),
             "the configuration has no room for domains that are declared no more: mail that waits for them follows their MX records"
         );
-        change = known.change(wanted, kept);
+        change = known.change(wanted, kept, over_quota);
         // A part of the first may have been written.
         put = client.put(WRITER, None, change.clone()).await;
     }
@@ -221,21 +230,37 @@ mod tests {
             changed: Instant::now(),
         };
         let first = [document("x", 1, b"x"), document("y", 1, b"y")];
-        let none = BTreeSet::new();
-        let change = known.change(&first, &none);
+        let (none, within) = (BTreeSet::new(), OverQuota::default());
+        let change = known.change(&first, &none, &within);
         assert_eq!((change.upserts.len(), change.complete), (2, false));
         known.note(&change, 7);
-        assert_eq!(known.change(&first, &none), PutChange::default());
+        assert_eq!(known.change(&first, &none, &within), PutChange::default());
         let second = [document("x", 2, b"x"), document("z", 1, b"z")];
         let kept = BTreeSet::from(["RelayDomain/a/y".to_owned()]);
-        assert!(known.change(&second, &kept).deletes.is_empty());
-        let change = known.change(&second, &none);
+        assert!(known.change(&second, &kept, &within).deletes.is_empty());
+        let change = known.change(&second, &none, &within);
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/a/x", "RelayDomain/a/z"]);
         assert_eq!(change.deletes, ["RelayDomain/a/y"]);
         known.note(&change, 9);
         assert_eq!(known.revision_of("RelayDomain/a/x"), Some(9));
         assert_eq!(known.revision_of("RelayDomain/a/y"), None);
-        assert_eq!(known.change(&second, &none), PutChange::default());
+        assert_eq!(known.change(&second, &none, &within), PutChange::default());
+    }
+
+    #[test]
+    fn a_namespace_over_its_quota_can_only_delete_and_holds_up_no_other() {
+        use crate::config::quota::tests::documents;
+
+        let mut known = Known::of(&ConfigView::default());
+        let none = BTreeSet::new();
+        let first = known.change(&documents("large", 2, 1), &none, &OverQuota::default());
+        known.note(&first, 1);
+        let mut wanted = documents("large", 600, 32 << 10).split_off(1);
+        wanted.extend(documents("shop", 1, 1));
+        let change = known.change(&wanted, &none, &OverQuota::of(&wanted, "mail"));
+        let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
+        assert_eq!(keys, ["RelayDomain/shop/0"]);
+        assert_eq!(change.deletes, ["RelayDomain/large/0"]);
     }
 }

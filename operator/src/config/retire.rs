@@ -105,6 +105,11 @@ async fn bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
 }
 
 impl Retirements {
+    /// Whether the document with this key is retired.
+    pub fn has(&self, key: &str) -> bool {
+        self.all.contains_key(key)
+    }
+
     /// Forgets the domains that no mail needs any more.
     async fn ask(&mut self, queue: &QueueClient) {
         let now_ms = now_ms();
@@ -156,10 +161,18 @@ impl Retirements {
         let signing = all.filter(|one| one.signs).map(|one| &one.document.key);
         let signing: BTreeSet<&DocumentKey> = signing.collect();
         let domains = documents.iter().map(|one| &one.key);
-        let domains: Vec<&DocumentKey> = domains.chain(declared.iter().copied()).collect();
+        let domains: BTreeSet<&DocumentKey> = domains.chain(declared.iter().copied()).collect();
         let signs = |text: &str| {
             let key = text.parse::<DocumentKey>().ok();
-            let of = key.and_then(|key| domain_of_key(&key, domains.iter().copied()));
+            let of = key.and_then(|key| {
+                // Looking up the prefixes of its name avoids a scan of all domains for each key.
+                let candidates = key.name.match_indices('-').filter_map(|(end, _)| {
+                    let name = &key.name[..end];
+                    let domain = DocumentKey::new(DocumentKind::RelayDomain, &key.namespace, name);
+                    domains.get(&domain).copied()
+                });
+                domain_of_key(&key, candidates)
+            });
             of.is_some_and(|domain| signing.contains(domain))
         };
         let theirs =

@@ -13,6 +13,9 @@ use kube::api::Api;
 use crate::context::Context;
 use crate::lookup;
 
+/// Bytes of a password or client secret. The longest real ones are signed tokens of about 2 KiB.
+const TEXT_BYTES_MAX: usize = 8192;
+
 /// What a Secret gives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found<T> {
@@ -147,6 +150,9 @@ pub fn text(secret: &Secret, key: &str) -> Result<Option<String>, String> {
     let Some(octets) = data.and_then(|data| data.get(key)) else {
         return Ok(None);
     };
+    if octets.0.len() > TEXT_BYTES_MAX {
+        return Err(format!("has a `{key}` of more than {TEXT_BYTES_MAX} bytes"));
+    }
     let text = std::str::from_utf8(&octets.0)
         .map_err(|_| format!("has a `{key}` that is no text in UTF-8"))?;
     let text = text.trim_matches(['\r', '\n', '\u{feff}']);
@@ -180,7 +186,7 @@ mod tests {
             assert_eq!(read, Ok(Some(found.to_owned())));
         }
         assert_eq!(text(&of(b"x"), "username"), Ok(None));
-        for bad in ["\n", "a\nb"] {
+        for bad in ["\n", "a\nb", &"a".repeat(TEXT_BYTES_MAX + 1)] {
             assert!(text(&of(bad.as_bytes()), "password").is_err(), "{bad}");
         }
         let fault = text(&of(b"hunter\xff"), "password").unwrap_err();

@@ -172,19 +172,26 @@ pub async fn tell(
             let (namespace, name) = place(sink)?;
             let mut both =
                 sent(&DocumentKey::new(DocumentKind::EventSink, namespace, name).to_string());
-            if let (Ok(both), Ok(sealed)) = (
+            match (
                 &mut both,
                 sent(&SinkSecrets::key(namespace, name).to_string()),
             ) {
-                both.revision = both.revision.max(sealed.revision);
-                if both.progress == Progress::Done {
-                    both.progress = sealed.progress;
+                (Ok(both), Ok(sealed)) => {
+                    both.revision = both.revision.max(sealed.revision);
+                    if both.progress == Progress::Done {
+                        both.progress = sealed.progress;
+                    }
                 }
+                // Only the Secret changed while the queue is unreachable.
+                (both @ Err(_), sealed @ Ok(_)) => *both = sealed,
+                _ => {}
             }
             let (old, known) = (&before.conditions, before.programmed_revision);
             let outcome = status::programmed(&mut conditions, old, known, &both, IN_EFFECT);
             let (reason, text) = match secret.fault() {
-                _ if sink.spec.suspended => (Reason::Suspended, "the sink is suspended"),
+                _ if sink.spec.suspended && conditions.is("Programmed") => {
+                    (Reason::Suspended, "the sink is suspended")
+                }
                 Some(fault) => (Reason::SecretUnreadable, fault),
                 None if conditions.is("Programmed") => (Reason::AsDeclared, IN_EFFECT),
                 None => (Reason::NotAcknowledged, "see the condition Programmed"),

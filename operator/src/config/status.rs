@@ -40,6 +40,16 @@ pub struct Sent {
     pub progress: Progress,
 }
 
+impl Sent {
+    /// A document whose present version the queue does not hold. No change has the revision 0.
+    pub fn not_written(progress: Progress) -> Sent {
+        Sent {
+            revision: 0,
+            progress,
+        }
+    }
+}
+
 /// What holds of the Secrets that smart hosts are logged in to with; `None`: none is named.
 pub type Secrets = Option<Result<(), String>>;
 
@@ -224,19 +234,7 @@ pub async fn tell_account(
         }
     }
     if verdict.refusal.is_none() {
-        let suspended = account.spec.state == AccountState::Suspended;
-        match &verdict.fault {
-            _ if suspended => {
-                let text = "nobody can log in: state is Suspended";
-                conditions.set("Ready", false, Reason::Suspended, text);
-            }
-            Some((reason, text)) => conditions.set("Ready", false, *reason, text.clone()),
-            None if !conditions.is("Programmed") => {
-                let text = "not in effect at all edge nodes yet; see the condition Programmed";
-                conditions.set("Ready", false, Reason::NotAcknowledged, text);
-            }
-            None => conditions.set("Ready", true, Reason::AsDeclared, AT_EDGES),
-        }
+        account_ready(account.spec.state, verdict, &mut conditions);
     }
     let status = json!({
         "observedGeneration": generation,
@@ -246,6 +244,26 @@ pub async fn tell_account(
     });
     write(context, account, json!(before), status).await?;
     Ok(waits)
+}
+
+/// Sets `Ready` of an accepted account. `Programmed` must be set already.
+fn account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Conditions<'_>) {
+    let (reason, text) = match (state, conditions.is("Programmed"), &verdict.fault) {
+        (AccountState::Suspended, true, _) => {
+            (Reason::Suspended, "nobody can log in: state is Suspended")
+        }
+        (AccountState::Suspended, false, _) => (
+            Reason::NotAcknowledged,
+            "the suspension is not in effect at all edge nodes yet; see the condition Programmed",
+        ),
+        (_, _, Some((reason, text))) => (*reason, text.as_str()),
+        (_, false, None) => (
+            Reason::NotAcknowledged,
+            "not in effect at all edge nodes yet; see the condition Programmed",
+        ),
+        (_, true, None) => (Reason::AsDeclared, AT_EDGES),
+    };
+    conditions.set("Ready", reason == Reason::AsDeclared, reason, text);
 }
 
 /// Writes whether delivery nodes have a signing key; says whether they are waited for.
@@ -427,3 +445,7 @@ fn reason(refusal: &Refusal) -> Reason {
         Refusal::Invalid { .. } => Reason::Invalid,
     }
 }
+
+#[cfg(test)]
+#[path = "status_tests.rs"]
+mod tests;

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use resource::seal::SEALING_KEY_OCTETS;
 use resource::{
-    Audience, DeliveryPool, DkimKey, EdgePool, RelayCluster, RelayDomain, SubmissionAccount,
+    Audience, DeliveryPool, DkimKey, Document, EdgePool, RelayCluster, RelayDomain,
+    SubmissionAccount,
 };
 
 use super::WAITS;
@@ -16,6 +17,7 @@ use super::compile::Compiled;
 use super::logins::{self, Credentials, NamedLogin};
 use super::progress::{Nodes, Progress};
 use super::push::Pushed;
+use super::quota::OverQuota;
 use super::sinks;
 use super::status::{self, Secrets, Sent};
 use crate::conditions::Reason;
@@ -25,6 +27,7 @@ use crate::names::{self, Component};
 use crate::place;
 use crate::pool::build;
 use crate::pool::of_cluster;
+use crate::pool::refusal::Refusal;
 use crate::queue_pool::is_ready;
 use crate::queue_pool::leftover::pool_beside;
 
@@ -68,10 +71,38 @@ async fn ready_pods(
     Ok(ready.map(|pod| (pod.name_any(), pool(pod))).collect())
 }
 
-/// Writes statuses, several at once: each waits for the API server. Says whether nodes are waited for.
-async fn at_once(tellings: Vec<impl Future<Output = Result<bool, Error>>>) -> Result<bool, Error> {
+/// Writes statuses, several at once: each waits for the API server. Says whether to look again soon.
+///
+/// A failed write does not stop the others. They belong to other tenants, whose DKIM keys do not
+/// sign until their status is written.
+async fn at_once(tellings: Vec<impl Future<Output = Result<bool, Error>>>) -> bool {
     let told = stream::iter(tellings).buffer_unordered(TOLD_AT_ONCE);
-    told.try_fold(false, async |any, one| Ok(any | one)).await
+    let outcomes: Vec<Result<bool, Error>> = told.collect().await;
+    let errors: Vec<&Error> = outcomes
+        .iter()
+        .filter_map(|one| one.as_ref().err())
+        .collect();
+    if let Some(error) = errors.first() {
+        tracing::warn!(%error, failed = errors.len(), "cannot write the status of some resources");
+    }
+    outcomes.iter().any(|outcome| match outcome {
+        Ok(waits) => *waits,
+        Err(error) => Refusal::of(error).is_none(),
+    })
+}
+
+/// The keys of documents that differ from those `written` before.
+///
+/// A new password changes a document but not the generation of its resource, so the resource's
+/// status alone cannot show that the change is pending.
+fn changed(written: Option<&[Document]>, wanted: &[Document]) -> BTreeSet<String> {
+    let written = written.into_iter().flatten();
+    let bodies: BTreeMap<_, _> = written.map(|one| (&one.key, &one.body)).collect();
+    wanted
+        .iter()
+        .filter(|one| bodies.get(&one.key).is_some_and(|body| **body != one.body))
+        .map(|one| one.key.to_string())
+        .collect()
 }
 
 /// Ready pods by name, with their pools.
@@ -95,6 +126,8 @@ pub struct StatusWriter<'a> {
     pub sinks: &'a [sinks::Verdict],
     /// What became of all of them.
     pub compiled: &'a Compiled,
+    /// Namespaces whose changes are not written.
+    pub over_quota: &'a OverQuota,
     /// The QueuePool that it is written to.
     pub queue: &'a str,
 }
@@ -108,20 +141,22 @@ impl StatusWriter<'_> {
         let names = |pods: &Pods| pods.keys().cloned().collect();
         let nodes = Nodes::new(names(&edge), names(&delivery), pushed.nodes.clone());
         let sent = |key: &str, audience: Audience| {
+            if let Some(text) = self.over_quota.refusal(key) {
+                return Ok(Sent::not_written(Progress::Rejected(text)));
+            }
             let revision = pushed.known.revision_of(key);
             let revision = revision.ok_or_else(|| "the queue does not hold it".to_owned())?;
             let progress = nodes.progress(key, revision, audience);
             Ok(Sent { revision, progress })
         };
-        let mut waits = self.domains(|key| sent(key, Audience::All)).await?;
+        let mut waits = self.domains(|key| sent(key, Audience::All)).await;
         waits |= self
             .accounts(|key| {
                 // Of one whose Secret was never read nobody has anything.
-                pushed.known.revision_of(key)?;
-                Some(sent(key, Audience::Edge))
+                sent(key, Audience::Edge).ok().map(Ok)
             })
-            .await?;
-        waits |= self.sinks(|key| sent(key, Audience::Delivery)).await?;
+            .await;
+        waits |= self.sinks(|key| sent(key, Audience::Delivery)).await;
         let of_keys = self.keys.iter().zip(&self.compiled.keys);
         let of_keys = of_keys.map(|(key, document)| {
             let sent = document
@@ -129,7 +164,7 @@ impl StatusWriter<'_> {
                 .map(|document| sent(document, Audience::Delivery));
             async move { status::tell_key(self.context, key, sent.as_ref()).await }
         });
-        waits |= at_once(of_keys.collect()).await?;
+        waits |= at_once(of_keys.collect()).await;
         let (namespace, name) = place(self.cluster)?;
         let key = format!("RelayCluster/{namespace}/{name}");
         // While a domain is on its way, which takes milliseconds, pools have no news.
@@ -195,7 +230,7 @@ impl StatusWriter<'_> {
     }
 
     /// Tells every domain what was answered, or how far its document is; says whether nodes are waited for.
-    async fn domains(&self, sent: impl Fn(&str) -> Result<Sent, String>) -> Result<bool, Error> {
+    async fn domains(&self, sent: impl Fn(&str) -> Result<Sent, String>) -> bool {
         let domains = self.domains.iter().zip(&self.compiled.verdicts);
         let domains = domains.map(|(domain, verdict)| {
             let verdict = verdict.as_ref().map(|key| sent(key));
@@ -209,7 +244,7 @@ impl StatusWriter<'_> {
     }
 
     /// Tells every sink the same.
-    async fn sinks(&self, sent: impl Fn(&str) -> Result<Sent, String>) -> Result<bool, Error> {
+    async fn sinks(&self, sent: impl Fn(&str) -> Result<Sent, String>) -> bool {
         let mut tellings = Vec::new();
         for verdict in self.sinks {
             tellings.push(sinks::tell(self.context, verdict, &sent));
@@ -218,10 +253,7 @@ impl StatusWriter<'_> {
     }
 
     /// Tells every account the same.
-    async fn accounts(
-        &self,
-        sent: impl Fn(&str) -> Option<Result<Sent, String>>,
-    ) -> Result<bool, Error> {
+    async fn accounts(&self, sent: impl Fn(&str) -> Option<Result<Sent, String>>) -> bool {
         let accounts = self.accounts.iter().zip(&self.compiled.accounts);
         let accounts = accounts.map(|(account, verdict)| {
             let sent = verdict.document.as_deref().and_then(&sent);
@@ -248,12 +280,64 @@ impl StatusWriter<'_> {
         })
     }
 
-    /// The queue does not take it, and this is why.
-    pub async fn without(&self, text: &str, cluster_id: Option<&str>) -> Result<(), Error> {
-        self.domains(|_| Err(text.to_owned())).await?;
-        self.accounts(|_| Some(Err(text.to_owned()))).await?;
-        self.sinks(|_| Err(text.to_owned())).await?;
+    /// The queue does not take it, and this is why. `written` are the documents that it took last.
+    pub async fn without(
+        &self,
+        text: &str,
+        cluster_id: Option<&str>,
+        written: Option<&[Document]>,
+    ) -> Result<(), Error> {
+        let changed = changed(written, &self.compiled.documents);
+        let sent = |key: &str| {
+            if changed.contains(key) {
+                Ok(Sent::not_written(Progress::Waits(text.to_owned())))
+            } else {
+                Err(text.to_owned())
+            }
+        };
+        self.domains(sent).await;
+        self.accounts(|key| Some(sent(key))).await;
+        self.sinks(sent).await;
         let fault = Err((Reason::QueueUnreachable, text.to_owned()));
         status::tell_cluster(self.context, self.cluster, cluster_id, fault).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use kube::core::Status;
+
+    use super::*;
+    use crate::config::quota::tests::documents;
+
+    #[tokio::test]
+    async fn a_status_that_cannot_be_written_does_not_stop_the_others() {
+        for (code, retries_soon) in [(422, false), (500, true)] {
+            let written = &AtomicUsize::new(0);
+            let write = |n: usize| async move {
+                if n == 0 {
+                    let status = Status::failure("no", "").with_code(code);
+                    return Err(Error::Api(kube::Error::Api(status.boxed())));
+                }
+                written.fetch_add(1, Ordering::Relaxed);
+                Ok(false)
+            };
+            assert_eq!(at_once((0..100).map(write).collect()).await, retries_soon);
+            assert_eq!(written.load(Ordering::Relaxed), 99);
+        }
+    }
+
+    #[test]
+    fn a_document_with_a_new_body_is_pending_although_its_generation_is_the_same() {
+        let written = documents("shop", 2, 1);
+        let mut wanted = written.clone();
+        wanted[1].body = "new password".into();
+        assert_eq!(
+            Vec::from_iter(changed(Some(&written), &wanted)),
+            ["RelayDomain/shop/1"]
+        );
+        assert!(changed(None, &wanted).is_empty());
     }
 }

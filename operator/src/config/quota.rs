@@ -1,0 +1,78 @@
+//! Keeps one namespace from filling the configuration that all tenants share.
+//!
+//! The queue refuses every change that would exceed its capacity, whoever made it. A namespace
+//! over its quota therefore gets no new or changed documents. It keeps those that it has, so its
+//! mail goes on, and it can still delete them.
+
+use std::collections::{BTreeSet, HashMap};
+
+use resource::Document;
+
+/// Documents of one namespace: a quarter of the queue's capacity, or 5,000 domains with two keys.
+const DOCUMENTS_MAX: usize = 16_384;
+/// Bytes of one namespace's documents: a quarter of the queue's capacity.
+const BYTES_MAX: usize = 16 << 20;
+
+/// The namespaces that declare more than their quota.
+#[derive(Debug, Default)]
+pub struct OverQuota(BTreeSet<String>);
+
+impl OverQuota {
+    /// Measures every namespace except `home`, the RelayCluster's own.
+    pub fn of(documents: &[Document], home: &str) -> OverQuota {
+        let mut used: HashMap<&str, (usize, usize)> = HashMap::new();
+        for document in documents {
+            let (count, bytes) = used.entry(&document.key.namespace).or_default();
+            *count += 1;
+            *bytes += document.key.to_string().len() + document.body.len();
+        }
+        used.remove(home);
+        used.retain(|_, (count, bytes)| *count > DOCUMENTS_MAX || *bytes > BYTES_MAX);
+        OverQuota(used.into_keys().map(str::to_owned).collect())
+    }
+
+    /// Why the document with this key is not written, if it is not.
+    pub fn refusal(&self, key: &str) -> Option<String> {
+        let namespace = key.split('/').nth(1)?;
+        self.0.contains(namespace).then(|| {
+            format!(
+                "namespace {namespace} declares more than {DOCUMENTS_MAX} domains, keys, accounts \
+                 and Secrets, or more than {} MiB of them, so only its deletions are applied; \
+                 delete some resources, or shorten their lists",
+                BYTES_MAX >> 20
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use bytes::Bytes;
+    use resource::{Audience, DocumentKey, DocumentKind};
+
+    use super::*;
+
+    /// `count` documents of a namespace, each with a body of `bytes`.
+    pub fn documents(namespace: &str, count: usize, bytes: usize) -> Vec<Document> {
+        let body = Bytes::from(vec![0; bytes]);
+        let document = |n: usize| Document {
+            key: DocumentKey::new(DocumentKind::RelayDomain, namespace, &n.to_string()),
+            generation: 1,
+            audience: Audience::All,
+            body: body.clone(),
+        };
+        (0..count).map(document).collect()
+    }
+
+    #[test]
+    fn only_tenants_with_too_many_or_too_large_documents_are_over_quota() {
+        let all = [
+            documents("mail", 600, 32 << 10),
+            documents("large", 600, 32 << 10),
+            documents("many", DOCUMENTS_MAX + 1, 1),
+            documents("full", DOCUMENTS_MAX, 900),
+        ];
+        let over = OverQuota::of(&all.concat(), "mail");
+        assert_eq!(Vec::from_iter(&over.0), ["large", "many"]);
+    }
+}

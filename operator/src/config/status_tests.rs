@@ -1,0 +1,49 @@
+//! An account's status claims an effect only when edge nodes have confirmed it.
+
+use super::*;
+
+/// The reason of `Ready` for an account that was in effect at revision 5 of generation 1.
+fn ready(state: AccountState, generation: i64, sent: Result<Sent, String>) -> String {
+    let mut before = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+    before.set("Programmed", true, Reason::AsDeclared, AT_EDGES);
+    let before = before.finish(&[]);
+    let mut conditions = Conditions::new(&before, Some(generation), Timestamp::UNIX_EPOCH);
+    programmed(&mut conditions, &before, Some(5), &sent, AT_EDGES);
+    let verdict = Verdict {
+        username: "web".into(),
+        refusal: None,
+        fault: None,
+        document: None,
+    };
+    account_ready(state, &verdict, &mut conditions);
+    find(&conditions.finish(&[]), "Ready")
+        .unwrap()
+        .reason
+        .clone()
+}
+
+#[test]
+fn an_account_is_suspended_only_when_every_edge_has_confirmed_it() {
+    let sent = |progress| {
+        Ok(Sent {
+            revision: 6,
+            progress,
+        })
+    };
+    for (sent, expected) in [
+        (sent(Progress::Done), "Suspended"),
+        (sent(Progress::Waits("edge-1".into())), "NotAcknowledged"),
+        (sent(Progress::Rejected("edge-1".into())), "NotAcknowledged"),
+        (Err("no answer".into()), "NotAcknowledged"),
+    ] {
+        assert_eq!(ready(AccountState::Suspended, 2, sent), expected);
+    }
+}
+
+#[test]
+fn a_new_password_that_the_queue_lacks_ends_ready() {
+    let unchanged = Err("no answer".to_owned());
+    assert_eq!(ready(AccountState::Active, 1, unchanged), "AsDeclared");
+    let changed = Ok(Sent::not_written(Progress::Waits("no answer".into())));
+    assert_eq!(ready(AccountState::Active, 1, changed), "NotAcknowledged");
+}
