@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,6 +26,8 @@ use crate::names;
 const OWN_CERTIFICATE: Duration = Duration::from_secs(24 * 60 * 60);
 /// The API server takes no event whose note is longer, octets (events.k8s.io/v1).
 const NOTE_OCTETS_MAX: usize = 1024;
+/// Lists of resolvers whose clients are kept. Each edit of `dns.resolvers` adds one.
+const RESOLVER_LISTS_MAX: usize = 256;
 
 /// See the module.
 pub struct Context {
@@ -125,7 +127,11 @@ impl Context {
             true => Ok(Authorities::system()),
             false => Authorities::with_name_servers(&parsed),
         };
-        let made = Arc::new(made.map_err(|error| Error::Dns(error.to_string()))?);
+        let made = made.map_err(|error| Error::Dns(error.to_string()))?;
+        let made = Arc::new(made.restricted_to(may_be_name_server));
+        if known.len() >= RESOLVER_LISTS_MAX {
+            known.clear();
+        }
         known.insert(resolvers.to_vec(), made.clone());
         Ok(made)
     }
@@ -230,6 +236,15 @@ impl Context {
     }
 }
 
+/// Whether a tenant's zone may direct the operator's queries to this address.
+fn may_be_name_server(address: IpAddr) -> bool {
+    let link_local = match address.to_canonical() {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !link_local && !address.is_multicast() && !address.is_unspecified()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -240,5 +255,23 @@ mod tests {
         let (number, text) = (caches.of_type::<u32>(), caches.of_type::<String>());
         assert!(Arc::ptr_eq(&number, &caches.of_type()));
         assert!(Arc::ptr_eq(&text, &caches.of_type()));
+    }
+
+    #[test]
+    fn name_servers_may_be_private_but_not_link_local() {
+        for (address, allowed) in [
+            ("192.0.2.1", true),
+            ("10.0.0.53", true),
+            ("169.254.169.254", false),
+            ("::ffff:169.254.169.254", false),
+            ("fe80::1", false),
+            ("224.0.0.251", false),
+        ] {
+            assert_eq!(
+                may_be_name_server(address.parse().unwrap()),
+                allowed,
+                "{address}"
+            );
+        }
     }
 }

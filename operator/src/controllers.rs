@@ -33,6 +33,8 @@ const AT_ONCE: u16 = 8;
 const DOMAINS_AT_ONCE: u16 = 64;
 /// Several changes in a row are one.
 const DEBOUNCE: Duration = Duration::from_millis(50);
+const _: () = assert!(DEBOUNCE.as_millis() < index::WAKE_INTERVAL.as_millis());
+const _: () = assert!(domain::NAMESPACE_TURNS_MAX < DOMAINS_AT_ONCE as usize);
 /// A watch is opened anew after this many seconds: load balancers drop connections that are silent for four minutes.
 const WATCH_SECONDS: u32 = 200;
 

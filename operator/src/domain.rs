@@ -1,7 +1,8 @@
 //! RelayDomain: whether its owner agreed to it, and the life of its signing keys. Whether it counts is judged together with all
 //! others, in `config`.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use dns::TxtAnswer;
@@ -30,8 +31,33 @@ const LOOKS_PER_SECOND: u32 = 10;
 /// Nothing is to be done.
 const AT_REST: Duration = Duration::from_secs(600);
 
+/// Domains of one namespace that are reconciled at once. Its name servers decide how long each
+/// takes, so some of the controller's turns must remain for other namespaces.
+pub const NAMESPACE_TURNS_MAX: usize = 48;
+/// The least pause of a domain that found its namespace's turns taken.
+const TURN_PAUSE: Duration = Duration::from_millis(500);
+
+/// The reconciles under way, counted by namespace as references to one value.
+#[derive(Default)]
+struct Turns(Mutex<HashMap<String, Arc<()>>>);
+
+impl Turns {
+    /// Takes a turn, which ends when it is dropped.
+    fn take(&self, namespace: &str) -> Option<Arc<()>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, turns| Arc::strong_count(turns) > 1);
+        let turns = all.entry(namespace.to_owned()).or_default();
+        (Arc::strong_count(turns) <= NAMESPACE_TURNS_MAX).then(|| turns.clone())
+    }
+}
+
 /// Brings one domain a step on.
 pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Result<Action, Error> {
+    let Some(_turn) = context.cache::<Turns>().take(place(&*domain)?.0) else {
+        // Spread out, so that they keep the free turns busy and do not all return together.
+        let spread = share(context.index.domains.len()) / LOOKS_PER_SECOND;
+        return Ok(Action::requeue(TURN_PAUSE + spread.mul_f64(rand::random())));
+    };
     let (home, cluster) = cluster_of(&domain);
     let Some(cluster) = lookup::cluster(&context.client, &home, &cluster).await? else {
         refuse(&context, &domain, (&home, &cluster)).await?;
@@ -233,5 +259,15 @@ mod tests {
         assert!(share(10) <= Duration::from_secs(1));
         assert_eq!(share(1_000), Duration::from_secs(100));
         assert!(share(usize::MAX) > share(1_000));
+    }
+
+    #[test]
+    fn a_namespace_cannot_take_all_turns() {
+        let turns = Turns::default();
+        let mut taken: Vec<_> = (0..100).filter_map(|_| turns.take("slow")).collect();
+        assert_eq!(taken.len(), NAMESPACE_TURNS_MAX);
+        assert!(turns.take("shop").is_some());
+        taken.pop();
+        assert!(turns.take("slow").is_some());
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! A server that gives no answer, or none that it stands for, says nothing of the record: [`TxtAnswer::TempFail`].
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use hickory_resolver::proto::op::{Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
@@ -20,7 +20,7 @@ use crate::{AddressAnswer, Error, machine, name as names};
 const SERVERS_MAX: usize = 13;
 /// Addresses of one server that are tried until one answers.
 const ADDRESSES_MAX: usize = 4;
-/// Aliases (CNAME) that are followed one after another.
+/// Aliases (CNAME) that are followed for one name.
 const ALIASES_MAX: u8 = 8;
 
 /// What was said of the TXT records of a name.
@@ -44,6 +44,7 @@ pub enum TxtAnswer {
 pub struct Authorities {
     network: Network,
     port: u16,
+    may_ask: fn(IpAddr) -> bool,
 }
 
 impl Authorities {
@@ -52,6 +53,7 @@ impl Authorities {
         Authorities {
             network: Network::of_system(machine(), false),
             port: DNS_PORT,
+            may_ask: |_| true,
         }
     }
 
@@ -66,12 +68,20 @@ impl Authorities {
         Ok(Authorities {
             network: Network::with_name_servers(machine(), servers, false, None),
             port: DNS_PORT,
+            may_ask: |_| true,
         })
     }
 
     /// The servers of zones are at another port: in tests.
     pub fn at_port(mut self, port: u16) -> Authorities {
         self.port = port;
+        self
+    }
+
+    /// Asks the servers of zones only at addresses that `may_ask` accepts. A zone's owner chooses
+    /// these addresses. The resolvers are not restricted.
+    pub fn restricted_to(mut self, may_ask: fn(IpAddr) -> bool) -> Authorities {
+        self.may_ask = may_ask;
         self
     }
 
@@ -85,12 +95,13 @@ impl Authorities {
     /// found out which servers there are, that is the one answer.
     pub async fn txt(&self, name: &str) -> Vec<(String, TxtAnswer)> {
         match names::parse(name) {
-            Some(name) => self.follow(&name, ALIASES_MAX).await,
+            Some(name) => self.follow(&name, &mut { ALIASES_MAX }).await,
             None => vec![(name.to_owned(), TxtAnswer::Missing)],
         }
     }
 
-    async fn follow(&self, name: &Name, aliases: u8) -> Vec<(String, TxtAnswer)> {
+    /// All branches share the budget of `aliases`: each server may name another target.
+    async fn follow(&self, name: &Name, aliases: &mut u8) -> Vec<(String, TxtAnswer)> {
         let servers = match self.servers(name).await {
             Ok(servers) => servers,
             Err(why) => return vec![(name.to_string(), TxtAnswer::TempFail(why))],
@@ -105,12 +116,13 @@ impl Authorities {
             }
         }
         for target in targets {
-            if aliases == 0 {
-                let why = format!("more than {ALIASES_MAX} aliases follow one another");
+            if *aliases == 0 {
+                let why = format!("more than {ALIASES_MAX} aliases would have to be followed");
                 answers.push((target.to_string(), TxtAnswer::TempFail(why)));
                 continue;
             }
-            answers.extend(Box::pin(self.follow(&target, aliases - 1)).await);
+            *aliases -= 1;
+            answers.extend(Box::pin(self.follow(&target, aliases)).await);
         }
         answers
     }
@@ -149,7 +161,7 @@ impl Authorities {
         for server in servers {
             let host = server.to_ascii().trim_end_matches('.').to_owned();
             let none = |why: String| ServerAnswer::Answer(TxtAnswer::TempFail(why));
-            let addresses = match self.network.addresses(&host).await {
+            let mut addresses = match self.network.addresses(&host).await {
                 AddressAnswer::Found(addresses) => addresses,
                 AddressAnswer::NoAddress | AddressAnswer::NoDomain => {
                     said.push((host, none("it has no address".into())));
@@ -160,6 +172,11 @@ impl Authorities {
                     continue;
                 }
             };
+            addresses.retain(|address| (self.may_ask)(*address));
+            if addresses.is_empty() {
+                said.push((host, none("its address is not allowed".into())));
+                continue;
+            }
             let (name, port) = (name.clone(), self.port);
             let question = Question {
                 query: Query::query(name.clone(), RecordType::TXT),

@@ -13,6 +13,8 @@ use tokio::time::Instant;
 
 use crate::conditions::sanitize;
 
+/// The time for all queries about one record. A dead server costs a few seconds for each address.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Servers that are named in a text for people.
 const NAMED_MAX: usize = 4;
 /// Texts of a record that are shown, and bytes of each.
@@ -43,7 +45,14 @@ pub async fn look(
     key: &PublicKey,
 ) -> Found {
     match check {
-        KeyCheck::Authoritative => judge(key, &authorities.txt(name).await),
+        KeyCheck::Authoritative => {
+            let said = tokio::time::timeout(LOOK_TIMEOUT, authorities.txt(name)).await;
+            let late = |_| {
+                let why = format!("not finished within {} s", LOOK_TIMEOUT.as_secs());
+                vec![("the lookup".into(), TxtAnswer::TempFail(why))]
+            };
+            judge(key, &said.unwrap_or_else(late))
+        }
         KeyCheck::Resolver => {
             let said = authorities.txt_by_resolver(name).await;
             judge(key, &[("the resolver".into(), said)])

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use k8s_openapi::NamespaceResourceScope;
@@ -16,10 +17,15 @@ use kube::{Resource, ResourceExt};
 use resource::{DeliveryPool, DkimKey, EventSink, RelayDomain, SmartHostAuth, SubmissionAccount};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 mod secrets;
 
 use secrets::Versions;
+
+/// Each wake-up restarts a controller's debounce timer. Without a longer pause between them, a
+/// tenant who keeps changing a resource would postpone every reconcile for ever.
+pub const WAKE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What is followed.
 #[derive(Clone)]
@@ -100,10 +106,16 @@ pub fn follow(
     tokio::spawn(wake_on("Secret", secrets, wake, move |event| {
         versions.note(event)
     }));
-    let stream = futures::stream::unfold(woken, |mut woken| async move {
-        woken.recv().await.map(|()| ((), woken))
-    });
-    (index, stream)
+    (index, paced(woken))
+}
+
+/// Yields wake-ups at least [`WAKE_INTERVAL`] apart.
+fn paced(woken: mpsc::Receiver<()>) -> impl Stream<Item = ()> + Send + 'static {
+    futures::stream::unfold((woken, Instant::now()), |(mut woken, next)| async move {
+        woken.recv().await?;
+        tokio::time::sleep_until(next).await;
+        Some(((), (woken, Instant::now() + WAKE_INTERVAL)))
+    })
 }
 
 fn one<K>(
@@ -273,5 +285,14 @@ mod tests {
             changes.note(&Event::Apply(domain)),
             "one that comes back is new"
         );
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_changes_leaves_pauses_for_reconciling() {
+        let (wake, woken) = mpsc::channel(1);
+        tokio::spawn(async move { while wake.send(()).await.is_ok() {} });
+        let start = Instant::now();
+        assert_eq!(paced(woken).take(3).count().await, 3);
+        assert!(start.elapsed() >= WAKE_INTERVAL * 2);
     }
 }
