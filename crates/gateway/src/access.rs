@@ -7,12 +7,16 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use aws_lc_rs::digest::{SHA256, digest};
 pub use k8s_openapi::api::authentication::v1::UserInfo as User;
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use crate::cache::Cache;
 
 /// The longest name of a Kubernetes object, in bytes.
 const NAME_BYTES_MAX: usize = 253;
+/// Reviews under way at once. They need no valid token, and they share the API server's capacity
+/// for the operator with its controllers and its Lease.
+const REVIEWS_MAX: usize = 16;
 
 /// An RBAC verb on a RelayCluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -87,6 +91,7 @@ pub struct Claim {
 
 pub struct Access {
     reviewer: Arc<dyn Reviewer>,
+    reviews: Semaphore,
     /// The key has the token's digest: tokens are not kept beyond their call.
     pub grants: Cache<(Vec<u8>, Verb, Relay), User>,
 }
@@ -95,6 +100,7 @@ impl Access {
     pub fn new(reviewer: Arc<dyn Reviewer>, ttl: Duration) -> Access {
         Access {
             reviewer,
+            reviews: Semaphore::new(REVIEWS_MAX),
             grants: Cache::new(ttl),
         }
     }
@@ -110,6 +116,7 @@ impl Access {
 
     async fn review(&self, claim: &Claim) -> Result<User, Status> {
         let Claim { token, verb, relay } = claim;
+        let _permit = self.reviews.acquire().await;
         let Some(user) = self.reviewer.authenticate(token).await? else {
             return Err(Status::unauthenticated(
                 "the API server does not accept your token; log in again, or use --service-account",
@@ -136,6 +143,8 @@ impl Access {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
 
     #[test]
@@ -149,5 +158,37 @@ mod tests {
             assert!(Relay::parse(text, None).is_err(), "{text}");
         }
         assert!(Relay::parse("mail/a", Some("")).is_err());
+    }
+
+    /// An API server that counts reviews and never answers.
+    #[derive(Default)]
+    struct Busy(AtomicUsize);
+
+    #[async_trait]
+    impl Reviewer for Busy {
+        async fn authenticate(&self, _: &str) -> Result<Option<User>, Status> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            std::future::pending().await
+        }
+
+        async fn allows(&self, _: &User, _: Verb, _: &Relay) -> Result<bool, Status> {
+            Ok(false)
+        }
+    }
+
+    #[tokio::test]
+    async fn invented_tokens_cause_only_a_few_reviews_at_once() {
+        let server = Arc::new(Busy::default());
+        let access = Access::new(server.clone(), crate::CACHE_TTL);
+        let claims: Vec<Claim> = (0..REVIEWS_MAX + 8)
+            .map(|n| Claim {
+                token: n.to_string(),
+                verb: Verb::Get,
+                relay: Relay::parse("mail/postroad", None).unwrap(),
+            })
+            .collect();
+        let checks = futures::future::join_all(claims.iter().map(|claim| access.check(claim)));
+        assert!(futures::poll!(std::pin::pin!(checks)).is_pending());
+        assert_eq!(server.0.load(Ordering::Relaxed), REVIEWS_MAX);
     }
 }

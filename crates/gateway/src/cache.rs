@@ -29,6 +29,8 @@ impl<K: Eq + Hash, V> Cache<K, V> {
     pub fn cell(&self, key: K, now: Instant) -> Arc<OnceCell<V>> {
         self.sweep(now);
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        // Failed lookups would let anybody fill the cache with invented tokens.
+        entries.retain(|_, (_, cell)| cell.initialized() || Arc::strong_count(cell) > 1);
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
             return Arc::default();
         }
@@ -65,5 +67,16 @@ mod tests {
         }
         assert_eq!(cache.cell(0, now).get(), Some(&0));
         assert_eq!(cache.cell(ENTRIES_MAX, now).get(), None);
+    }
+
+    #[test]
+    fn failed_lookups_take_no_room_and_pending_ones_are_shared() {
+        let (cache, now) = (Cache::new(TTL), Instant::now());
+        for key in 1..=ENTRIES_MAX {
+            cache.cell(key, now);
+        }
+        let pending = cache.cell(0, now);
+        cache.cell(0, now).set(7).unwrap();
+        assert_eq!(pending.get(), Some(&7));
     }
 }
