@@ -91,16 +91,22 @@ async fn at_once(tellings: Vec<impl Future<Output = Result<bool, Error>>>) -> bo
     })
 }
 
-/// The keys of documents that differ from those `written` before.
+/// The keys of documents that differ from those `written` before, but have the same generation.
 ///
 /// A new password changes a document but not the generation of its resource, so the resource's
 /// status alone cannot show that the change is pending.
 fn changed(written: Option<&[Document]>, wanted: &[Document]) -> BTreeSet<String> {
     let written = written.into_iter().flatten();
-    let bodies: BTreeMap<_, _> = written.map(|one| (&one.key, &one.body)).collect();
+    let bodies: BTreeMap<_, _> = written
+        .map(|one| ((&one.key, one.generation), &one.body))
+        .collect();
     wanted
         .iter()
-        .filter(|one| bodies.get(&one.key).is_some_and(|body| **body != one.body))
+        .filter(|one| {
+            bodies
+                .get(&(&one.key, one.generation))
+                .is_some_and(|body| **body != one.body)
+        })
         .map(|one| one.key.to_string())
         .collect()
 }

@@ -192,3 +192,37 @@ fn what_a_name_server_says_is_escaped() {
     let said = [("ns".to_owned(), found(&["a\u{202e}\x1bb"]))];
     assert_eq!(judge(&key(), &said).observed, [r"a\u{202e}\u{1b}b"]);
 }
+
+#[tokio::test]
+async fn a_zone_cannot_multiply_queries_or_send_them_to_a_forbidden_address() {
+    let Some(port) = knot::port(&SERVERS) else {
+        return;
+    };
+    let servers = "@ NS ns1.a.test.\n@ NS ns2.a.test.\nns1 A 127.0.0.1\nns2 A 127.0.0.2\n";
+    // Five levels of aliases between two zones. The servers disagree at each, which makes 32 paths.
+    let _running = [(SERVERS[0], "x"), (SERVERS[1], "y")].map(|(address, name)| {
+        let zone = |other: &str| {
+            let mut zone = format!("{servers}x5 TXT end\ny5 TXT end\n");
+            for level in 0..5 {
+                let target = format!("{name}{}.{other}.", level + 1);
+                zone += &format!("x{level} CNAME {target}\ny{level} CNAME {target}\n");
+            }
+            zone
+        };
+        knot::Knot::start(
+            address,
+            port,
+            &[("a.test", &zone("b.test")), ("b.test", &zone("a.test"))],
+        )
+    });
+    let authorities = Authorities::with_name_servers(&[(SERVERS[0], port).into()]);
+    let authorities = authorities.expect("one resolver").at_port(port);
+    let said = authorities.txt("x0.a.test").await;
+    assert!((2..16).contains(&said.len()), "{said:?}");
+
+    let restricted = authorities.restricted_to(|address| address == SERVERS[0]);
+    let said = restricted.txt("absent.a.test").await;
+    let refused = TxtAnswer::TempFail("its address is not allowed".into());
+    let answers: Vec<&TxtAnswer> = said.iter().map(|(_, answer)| answer).collect();
+    assert_eq!(answers, [&TxtAnswer::Missing, &refused]);
+}

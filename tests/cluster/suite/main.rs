@@ -11,6 +11,7 @@
 //! scale.rs      pools grow and shrink under load
 //! maintenance.rs  placement, drains and maintenance windows; volumes.rs: Helm's --wait, a volume that cannot grow
 //! trouble.rs    evictions, a lost volume, a killed operator, an API server that is away
+//! startup.rs    pods that cannot start, a claim that is deleted under a running node
 //! ended.rs      queue pods that the kubelet ended for good
 //! upgrade.rs    another image, another public certificate
 //! release.rs    from the first release to this one, and back
@@ -92,6 +93,8 @@ mod sinks;
 mod smoke;
 #[path = "smtp.rs"]
 mod smtp;
+#[path = "startup.rs"]
+mod startup;
 #[path = "targets.rs"]
 mod targets;
 #[path = "tenants.rs"]

@@ -1,0 +1,85 @@
+//! Conditions for pods that cannot start, and for a volume claim that is deleted under a queue node.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::relay::{COMES_UP, Relay, SOON};
+use crate::traffic::Traffic;
+
+const NAMESPACE: &str = "startup";
+/// The longest interruption while leaders move.
+const ELECTIONS: Duration = Duration::from_secs(20);
+
+fn condition(type_: &str) -> String {
+    format!("{{.status.conditions[?(@.type=='{type_}')]}}")
+}
+
+fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
+    ensure!(parts.iter().all(|part| text.contains(part)), "{text}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the cluster of tests/cluster/up"]
+fn conditions_name_an_unbound_claim_and_a_pod_that_fits_nowhere() {
+    crate::in_namespace(NAMESPACE, |cluster| {
+        // For its operator.
+        Relay::ready(cluster)?;
+        cluster.shell(&format!(
+            "helm upgrade --install stuck charts/postroad-cluster -n {NAMESPACE} --create-namespace \
+             --set delivery.enabled=false,queue.spec.replicas=1,queue.spec.replicationFactor=1 \
+             --set queue.spec.storage.storageClassName=absent \
+             --set edge.spec.template.nodeSelector.disk=absent"
+        ))?;
+        cluster.until("the edge pool names its cause", SOON, || {
+            let ready = cluster.field(NAMESPACE, "edgepool/postroad", &condition("Ready"))?;
+            contains_all(&ready, &["fits on no Kubernetes node", "nodeSelector"])
+        })?;
+        cluster.until("the cluster is stalled", COMES_UP, || {
+            let stalled =
+                cluster.field(NAMESPACE, "relaycluster/postroad", &condition("Stalled"))?;
+            contains_all(
+                &stalled,
+                &[r#""True""#, "VolumeNotBound", "StorageClass absent"],
+            )
+        })
+    });
+}
+
+#[test]
+#[ignore = "needs the cluster of tests/cluster/up"]
+fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
+    crate::explained("mail", |cluster| {
+        let relay = Relay::ready(cluster)?;
+        let traffic = Traffic::start(&relay, "pruned")?;
+        let pod = relay.pods("queuepool")?.pop().unwrap_or_default();
+        let claim = format!("pvc/data-{pod}");
+
+        // As an older operator made it.
+        relay.kubectl(&["annotate", &claim, "argocd.argoproj.io/sync-options-"])?;
+        relay.kubectl(&["label", &claim, "app.kubernetes.io/instance=postroad"])?;
+        for object in [claim.as_str(), "secret/postroad-ca", "secret/postroad-seal"] {
+            relay.until(&format!("{object} is protected"), SOON, || {
+                let metadata = relay.field(object, "{.metadata.labels} {.metadata.annotations}")?;
+                ensure!(
+                    !metadata.contains("app.kubernetes.io/instance"),
+                    "{metadata}"
+                );
+                contains_all(&metadata, &["Prune=false,Delete=false"])
+            })?;
+        }
+
+        relay.kubectl(&["delete", &claim, "--wait=false"])?;
+        relay.until("the cluster is degraded", SOON, || {
+            let degraded = relay.field("relaycluster/postroad", &condition("Degraded"))?;
+            contains_all(&degraded, &[r#""True""#, "ClaimBeingDeleted", &pod])
+        })?;
+        relay.until("the node is replaced", COMES_UP, || {
+            ensure!(!relay.pods("queuepool")?.contains(&pod), "{pod} still runs");
+            Ok(())
+        })?;
+        relay.scaled("queuepool", 3)?;
+        traffic.end(ELECTIONS)
+    });
+}
