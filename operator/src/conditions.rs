@@ -130,12 +130,18 @@ impl<'a> Conditions<'a> {
     }
 }
 
-/// Prepares text for a status or an event: hides keys, escapes what is not printable, and cuts it
-/// to `bytes_max`. Such text quotes tenants, name servers and containers.
+/// Prepares the message of a condition or an event: hides keys, then calls [`escape`]. Messages
+/// quote tenants, name servers and containers.
 pub fn sanitize(text: &str, bytes_max: usize) -> String {
-    let mut safe = String::new();
     // A name that somebody wrote may be a key in the wrong place.
-    for c in keys::hide(text).chars() {
+    escape(&keys::hide(text), bytes_max)
+}
+
+/// Escapes what is not printable, and cuts the result to `bytes_max`. Public keys in DNS records
+/// stay readable.
+pub fn escape(text: &str, bytes_max: usize) -> String {
+    let mut safe = String::new();
+    for c in text.chars() {
         if c.is_ascii_graphic() {
             safe.push(c);
         } else {

@@ -15,7 +15,7 @@ use resource::{
 };
 use serde_json::json;
 
-use crate::conditions::{Conditions, Reason, find, is_true, sanitize, says};
+use crate::conditions::{Conditions, Reason, escape, find, is_true, says};
 use crate::config::cluster_of;
 use crate::context::Context;
 use crate::error::Error;
@@ -232,10 +232,7 @@ async fn look(
     Ok(match authorities.txt_by_resolver(name).await {
         TxtAnswer::Found { texts, .. } => {
             let there = texts.iter().any(|text| text.trim() == value);
-            let shown = texts
-                .iter()
-                .take(SHOWN.0)
-                .map(|text| sanitize(text, SHOWN.1));
+            let shown = texts.iter().take(SHOWN.0).map(|text| escape(text, SHOWN.1));
             (
                 if there {
                     DnsState::Present

@@ -11,7 +11,7 @@ use resource::{DnsState, KeyCheck};
 use key_lifecycle::Record;
 use tokio::time::Instant;
 
-use crate::conditions::sanitize;
+use crate::conditions::escape;
 
 /// The time for all queries about one record. A dead server costs a few seconds for each address.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -128,7 +128,7 @@ pub fn judge(key: &PublicKey, said: &[(String, TxtAnswer)]) -> Found {
             TxtAnswer::Found { texts, ttl: own } => {
                 ttl = Some(ttl.map_or(*own, |ttl| ttl.max(*own)));
                 for text in texts {
-                    let shown = sanitize(text, SHOWN.1);
+                    let shown = escape(text, SHOWN.1);
                     if observed.len() < SHOWN.0 && !observed.contains(&shown) {
                         observed.push(shown);
                     }

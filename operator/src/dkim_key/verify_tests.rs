@@ -188,6 +188,13 @@ async fn verify_by_resolver(authorities: &Authorities, name: &str, key: &PublicK
 }
 
 #[test]
+fn the_public_key_of_an_observed_record_is_shown() {
+    let record = key().record();
+    let said = [("ns".to_owned(), found(&[&record]))];
+    assert_eq!(judge(&key(), &said).observed, [record]);
+}
+
+#[test]
 fn what_a_name_server_says_is_escaped() {
     let said = [("ns".to_owned(), found(&["a\u{202e}\x1bb"]))];
     assert_eq!(judge(&key(), &said).observed, [r"a\u{202e}\u{1b}b"]);
