@@ -155,12 +155,15 @@ fn broken_pod(desired: &Desired, seen: &Observed) -> Option<Step> {
     broken.next().map(|node| Step::DeletePod { node })
 }
 
-/// Nodes whose pods are out of date and not ready.
+/// Nodes whose pods are out of date and not ready. A pod whose claim is being deleted does not
+/// count: Kubernetes would delete the volume with it.
 fn broken(desired: &Desired, seen: &Observed) -> impl Iterator<Item = u64> {
     let pods = seen.pods.iter();
     let broken =
         pods.filter(move |(_, pod)| !pod.ready && !pod.leaving && pod.hash != desired.hash);
-    broken.map(|(node, _)| *node)
+    broken
+        .map(|(node, _)| *node)
+        .filter(move |node| !desired.losing_claims.contains(node))
 }
 
 /// Nothing gets worse when the pod of this node, which is not ready, goes: all others are well, or the queue does without it.

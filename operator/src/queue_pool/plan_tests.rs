@@ -403,3 +403,15 @@ fn nodes_whose_claims_are_being_deleted_are_replaced_before_their_pods_end() {
         assert!(model.members.keys().all(|node| *node > copies as u64));
     }
 }
+
+#[test]
+fn a_broken_pod_is_not_restarted_while_its_claim_is_being_deleted() {
+    let mut desired = Model::new(3, 3).desired;
+    let mut seen = outdated(true);
+    for node in [1, 3] {
+        seen.pods.get_mut(&node).expect("there").ready = true;
+    }
+    assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 2 });
+    desired.losing_claims.insert(2);
+    assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
+}
