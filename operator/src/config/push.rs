@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proto::client::{ConfigView, PutChange, PutError, QueueClient};
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, PutConfigOutcome};
-use resource::{Audience, Document};
+use resource::{Audience, Document, DocumentKind};
 use tokio::time::Instant;
 
 use super::quota::OverQuota;
@@ -76,18 +76,22 @@ impl Known {
         kept: &BTreeSet<String>,
         over_quota: &OverQuota,
     ) -> PutChange {
-        let upserts: Vec<ConfigDocument> = wanted
+        let (upserts, refused): (Vec<ConfigDocument>, Vec<ConfigDocument>) = wanted
             .iter()
             .map(wire)
-            // Writing a retired document is how a domain is deleted.
-            .filter(|one| over_quota.refusal(&one.key).is_none() || self.retired.has(&one.key))
             .filter(|one| {
                 self.documents
                     .get(&one.key)
                     .is_none_or(|held| !same(held, one))
             })
-            .collect();
-        let names: BTreeSet<String> = wanted.iter().map(|one| one.key.to_string()).collect();
+            // Writing a retired document is how a domain is deleted.
+            .partition(|one| over_quota.refusal(&one.key).is_none() || self.retired.has(&one.key));
+        let mut names: BTreeSet<String> = wanted.iter().map(|one| one.key.to_string()).collect();
+        // An account that cannot be updated is deleted, or it would survive its suspension.
+        let accounts = format!("{}/", DocumentKind::SubmissionAccount);
+        for one in refused.iter().filter(|one| one.key.starts_with(&accounts)) {
+            names.remove(&one.key);
+        }
         let gone = self
             .documents
             .keys()
@@ -210,7 +214,7 @@ fn is_too_large(put: &Result<u64, PutError>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use resource::{DocumentKey, DocumentKind};
+    use resource::DocumentKey;
 
     fn document(name: &str, generation: u64, body: &'static [u8]) -> Document {
         Document {
@@ -262,5 +266,26 @@ mod tests {
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/shop/0"]);
         assert_eq!(change.deletes, ["RelayDomain/large/0"]);
+    }
+
+    #[test]
+    fn a_namespace_over_its_quota_loses_only_the_accounts_that_changed() {
+        use crate::config::quota::tests::documents;
+
+        let mut wanted = documents("large", 3, 1);
+        for account in &mut wanted[..2] {
+            account.key.kind = DocumentKind::SubmissionAccount;
+        }
+        let mut known = Known::of(&ConfigView::default());
+        let none = BTreeSet::new();
+        let first = known.change(&wanted, &none, &OverQuota::default());
+        known.note(&first, 1);
+        for changed in &mut wanted[1..] {
+            changed.generation += 1;
+        }
+        wanted.extend(documents("large", 600, 32 << 10).split_off(3));
+        let change = known.change(&wanted, &none, &OverQuota::of(&wanted, "mail"));
+        assert!(change.upserts.is_empty());
+        assert_eq!(change.deletes, ["SubmissionAccount/large/1"]);
     }
 }

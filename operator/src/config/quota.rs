@@ -2,7 +2,8 @@
 //!
 //! The queue refuses every change that would exceed its capacity, whoever made it. A namespace
 //! over its quota therefore gets no new or changed documents. It keeps those that it has, so its
-//! mail goes on, and it can still delete them.
+//! mail goes on, and it can still delete them. An account that changes is deleted, so that a
+//! suspension or a new password still locks its clients out.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -37,8 +38,9 @@ impl OverQuota {
         self.0.contains(namespace).then(|| {
             format!(
                 "namespace {namespace} declares more than {DOCUMENTS_MAX} domains, keys, accounts \
-                 and Secrets, or more than {} MiB of them, so only its deletions are applied; \
-                 delete some resources, or shorten their lists",
+                 and Secrets, or more than {} MiB of them, so only its deletions are applied, \
+                 and accounts that changed cannot log in; delete some resources, or shorten their \
+                 lists",
                 BYTES_MAX >> 20
             )
         })
