@@ -51,7 +51,10 @@ impl Certificates {
         };
         let is_good = |pair: &Pair| {
             let name = names.first().map(|name| name.to_ascii_lowercase());
-            pair.is_valid(unix_now() + RENEWED_BEFORE) && name.is_some_and(|name| pair.has(&name))
+            // A clock that was ahead may have made one that is not valid yet.
+            pair.is_valid(unix_now())
+                && pair.is_valid(unix_now() + RENEWED_BEFORE)
+                && name.is_some_and(|name| pair.has(&name))
         };
         if !Pair::read(dir).is_ok_and(|pair| is_good(&pair)) {
             let made = make(names)?;

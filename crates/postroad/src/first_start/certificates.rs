@@ -18,6 +18,11 @@ const LEFT_MIN: Duration = Duration::from_secs(300 * 24 * 60 * 60);
 /// Between two looks while an `up` runs: short beside `LEFT_MIN`, and what fails is said once a day.
 pub const LOOK_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// How often the wall clock is checked for a jump, which can invalidate every certificate.
+const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(2);
+/// A larger step of the wall clock is a jump. Certificates are backdated by far more.
+const CLOCK_STEP_MAX: Duration = Duration::from_secs(60);
+
 /// Who holds a certificate.
 struct Holder {
     role: Role,
@@ -63,7 +68,7 @@ pub fn make(data: &Path, installation: &Installation) -> Result<(), Failure> {
 /// The nodes read their files again by themselves.
 pub async fn follow(data: PathBuf, installation: Installation, every: Duration) {
     loop {
-        tokio::time::sleep(every).await;
+        sleep_unless_clock_jumps(every, SystemTime::now).await;
         let (data, installation) = (data.clone(), installation.clone());
         let look = move || renew(&data, &installation, SystemTime::now());
         let outcome = match tokio::task::spawn_blocking(look).await {
@@ -75,6 +80,17 @@ pub async fn follow(data: PathBuf, installation: Installation, every: Duration) 
                 %failure,
                 "a certificate is no longer usable and could not be replaced; new connections are refused"
             );
+        }
+    }
+}
+
+async fn sleep_unless_clock_jumps(time: Duration, wall: impl Fn() -> SystemTime) {
+    let (start, wall_at_start) = (tokio::time::Instant::now(), wall());
+    while start.elapsed() < time {
+        tokio::time::sleep(time.min(CLOCK_CHECK_EVERY)).await;
+        let step = wall().duration_since(wall_at_start + start.elapsed());
+        if step.unwrap_or_else(|back| back.duration()) > CLOCK_STEP_MAX {
+            return;
         }
     }
 }
@@ -223,6 +239,15 @@ mod tests {
         fs::remove_file(edge.join(pki::NODE_KEY)).unwrap();
         let error = open(data.path(), None).unwrap_err().to_string();
         assert!(error.contains(pki::CA_KEY), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_clock_that_is_set_back_ends_the_wait_for_the_next_renewal() {
+        let ahead = std::cell::Cell::new(DAY * 400);
+        let wall = || SystemTime::now() + ahead.take();
+        let wait = sleep_unless_clock_jumps(LOOK_EVERY, wall);
+        let ended = tokio::time::timeout(Duration::from_secs(60), wait).await;
+        assert!(ended.is_ok());
     }
 
     #[tokio::test]
