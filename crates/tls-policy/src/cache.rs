@@ -86,7 +86,8 @@ impl Cached {
             (None, Some(current)) if current.policy.mode == Mode::None => return None,
             // Also without a record, which an attacker may suppress until the policy has expired (RFC 8461 section 10.2).
             (_, Some(current)) => {
-                let age = now_ms.saturating_sub(current.at_ms);
+                // A policy that a wrong clock dated in the future is refreshed too.
+                let age = now_ms.abs_diff(current.at_ms);
                 let is_old = age >= REFRESH_AFTER_MS.min(current.lifetime_ms() / 2);
                 (is_old.then_some(&current.id)?, false)
             }
