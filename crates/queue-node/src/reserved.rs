@@ -19,12 +19,16 @@ pub enum Reserved {
 /// Up to `wanted` recipients out of `limit`.
 pub fn reserve(mut kept: ReservedRecipients, limit: u32, wanted: u32, now_ms: u64) -> Reserved {
     let this = now_ms / HOUR_MS;
-    // An hour to come was written by a clock that ran ahead. It counts: too few recipients cost time, too many the account.
     kept.hours.retain(|one| one.hour + HOURS_BEFORE >= this);
+    // What a clock that ran ahead has written counts from now on, and so for one more day only.
+    let mut is_redated = false;
+    for one in kept.hours.iter_mut().filter(|one| one.hour > this + 1) {
+        (one.hour, is_redated) = (this, true);
+    }
     let used: u64 = kept.hours.iter().map(|one| u64::from(one.recipients)).sum();
     let left = u64::from(limit).saturating_sub(used);
     let granted = wanted.min(u32::try_from(left).unwrap_or(u32::MAX));
-    if granted == 0 {
+    if granted == 0 && !is_redated {
         let oldest = kept.hours.iter().map(|one| one.hour).min();
         let free = oldest.unwrap_or(this) + HOURS_BEFORE + 1;
         return Reserved::Later(free * HOUR_MS);
@@ -79,6 +83,19 @@ mod tests {
             reserve(kept, 10, 1, START + 3 * HOUR_MS),
             Reserved::Later(free)
         );
+    }
+
+    #[test]
+    fn what_a_clock_ahead_reserved_is_free_a_day_after_its_correction() {
+        let ahead = START + 720 * HOUR_MS;
+        let Reserved::Some(100, kept) = reserve(Default::default(), 100, 100, ahead) else {
+            panic!("there is room");
+        };
+        let Reserved::Some(0, kept) = reserve(kept, 100, 1, START) else {
+            panic!("the new date is stored");
+        };
+        let free = START + 26 * HOUR_MS;
+        assert_eq!(reserve(kept, 100, 1, START), Reserved::Later(free));
     }
 
     proptest! {
