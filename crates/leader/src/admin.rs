@@ -19,6 +19,12 @@ pub const ACT_ITEMS_MAX: usize = 1_000;
 const ACTOR_MAX: usize = 100;
 const REASON_MAX: usize = queue::RESULT_TEXT_MAX;
 
+/// The lowest key of the table of items.
+pub(super) const FIRST_ITEM: ItemId = ItemId {
+    message: mail::Ulid::nil(),
+    number: 0,
+};
+
 impl Leader {
     /// A person's decision becomes an entry.
     pub fn act(
@@ -87,6 +93,29 @@ impl Leader {
             action: AdminAction::Retry,
             items,
             actor: cut(&actor, ACTOR_MAX).into(),
+            reason: "".into(),
+        });
+        self.propose(command, Bytes::new(), Waiter::Internal, cx);
+    }
+
+    /// Makes the next page of waiting items due. After a long outage mail is retried at once,
+    /// although cluster time has not advanced.
+    pub(super) fn retry_after_gap(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+        let Some(from) = self.retry_from else {
+            return;
+        };
+        let mut page = cx.rows.items().range(Some(&from), ACT_ITEMS_MAX + 1);
+        self.retry_from = page.get(ACT_ITEMS_MAX).map(|(id, _)| *id);
+        page.truncate(ACT_ITEMS_MAX);
+        let time = self.time(cx.now);
+        page.retain(|(_, item)| matches!(item.state, State::Waiting { due } if due > time));
+        if page.is_empty() {
+            return;
+        }
+        let command = Command::Admin(Admin {
+            action: AdminAction::Retry,
+            items: page.into_iter().map(|(id, _)| id).collect(),
+            actor: "".into(),
             reason: "".into(),
         });
         self.propose(command, Bytes::new(), Waiter::Internal, cx);

@@ -7,6 +7,7 @@ use mail::Ulid;
 use proto::v1::AppendOutcome;
 use queue::{Append, Command, Effect, LogEntry, MessageFacts};
 use replica::node::{Ack, Proposal};
+use replica::wire::log::encode_with_offset;
 
 use super::chunks::Chunk;
 use super::grants::Reserved;
@@ -15,7 +16,7 @@ use super::waiter::Waiter;
 use super::{Leader, LeaderContext, ShardRows};
 use crate::{AppendKind, RequestId};
 
-/// A ULID older or newer than this against cluster time, and unknown, is refused: within it a finished message's id
+/// A ULID older or newer than this against wall time, and unknown, is refused: within it a finished message's id
 /// is still remembered (30 minutes), so a late retry can never be taken for a new message.
 pub const STALE_MS: u64 = 15 * 60 * 1000;
 
@@ -159,7 +160,12 @@ impl Leader {
     }
 
     fn is_stale(&mut self, message: Ulid, now: Instant) -> bool {
-        message.timestamp_ms().abs_diff(self.time(now).0) > STALE_MS
+        let now_ms = if planted(Bug::StaleByClusterTime) {
+            self.time(now).0
+        } else {
+            self.wall_ms(now)
+        };
+        message.timestamp_ms().abs_diff(now_ms) > STALE_MS
     }
 
     fn append_message(
@@ -204,7 +210,7 @@ impl Leader {
         // at commit, which needs neither this node's own fsync nor its apply.
         let ticket = self.ticket();
         self.waiters.insert(ticket, Waiter::Fast(message, reserved));
-        let context = replica::wire::log::encode(&LogEntry { time, command });
+        let context = encode_with_offset(&LogEntry { time, command }, self.clock_offset().0);
         cx.out.proposals.push(Proposal {
             ticket,
             context,

@@ -1,91 +1,157 @@
-//! Cluster time: what due times are compared with. Decided by a leader, carried in each entry, never read from a wall
-//! clock by the state machine.
+//! Cluster time, and its offset from the wall clock.
 //!
-//! Within a term it follows the leader's monotonic clock. At an election the new leader starts from its own wall clock
-//! when that agrees with the other voters', else from their median: one node with a lying clock cannot move the due
-//! times of the cluster, and a quiet shard's mail still comes due, since gaps are not clamped. A machine that slept, as laptops do,
-//! adds the time for which its monotonic clock stood still: edges would else be a clock apart from the queue until it is started anew.
+//! Due times and expiries are in cluster time. A leader writes it into each entry, and it never
+//! goes back. Within a term it follows the leader's monotonic clock, plus the time that the machine
+//! slept. Between terms it advances by the gap that the wall clock shows, unless that exceeds
+//! [`GAP_MAX_MS`]: a long outage and a wrong clock look the same, and expiry cannot be undone.
+//!
+//! Cluster time can therefore lag or lead the wall clock for good. Message ids and all times that
+//! clients send or see are in wall time, and [`ClockOffset`] converts them. Wall time is what a
+//! majority of the voters' clocks say, so one wrong clock changes nothing.
 
 use std::time::{Duration, Instant};
 
-use queue::Timestamp;
+use bytes::Bytes;
+use queue::version::RECORDS;
+use queue::{Command, RecordBatch, RecordWrite, Rows, Timestamp};
 
-/// How far a wall clock may be from the others', or from cluster time, before it is ignored and an alarm is raised.
+use super::planted::{Mutation as Bug, planted};
+use super::waiter::Waiter;
+use super::{Leader, LeaderContext, ShardRows};
+
+/// Clocks that differ by no more than this agree.
 pub const WALL_TOLERANCE: Duration = Duration::from_secs(60);
+const TOLERANCE_MS: u64 = WALL_TOLERANCE.as_millis() as u64;
 
-/// A sleep that is shorter is noise: of two clocks that are read one after the other.
+/// The longest gap between two terms that counts as elapsed time. It covers a machine that is off
+/// overnight, and is small beside the default lifetimes of mail and suppressions.
+const GAP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A longer gap between two terms is logged. An idle shard writes an entry every ten minutes.
+const GAP_LOGGED_MS: u64 = 60 * 60 * 1000;
+
+/// A shorter sleep is noise from reading two clocks one after the other.
 const SLEEP_MIN_MS: u64 = 1_000;
+
+/// How often a leader compares the wall clocks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The record that keeps a nonzero offset, so that the next leader can measure the gap.
+const OFFSET_KEY: Bytes = Bytes::from_static(b"clock/offset");
+
+/// Cluster time minus wall time, in milliseconds. It is 0 unless a clock has jumped.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClockOffset(pub i64);
+
+impl ClockOffset {
+    fn between(time_ms: u64, wall_ms: u64) -> ClockOffset {
+        if time_ms.abs_diff(wall_ms) <= TOLERANCE_MS {
+            return ClockOffset(0);
+        }
+        ClockOffset(time_ms.wrapping_sub(wall_ms) as i64)
+    }
+
+    /// The offset that a shard's last leader stored.
+    pub fn stored(rows: &mut impl Rows) -> ClockOffset {
+        let record = rows.records().get(&OFFSET_KEY);
+        let bytes = record.and_then(|record| record.value.first_chunk().copied());
+        ClockOffset(bytes.map_or(0, i64::from_be_bytes))
+    }
+
+    /// Converts cluster time to milliseconds since the epoch.
+    pub fn to_wall(self, time: Timestamp) -> u64 {
+        shift(time.0, self.0.saturating_neg())
+    }
+
+    /// Converts milliseconds since the epoch to cluster time.
+    pub fn to_cluster(self, wall_ms: u64) -> Timestamp {
+        Timestamp(shift(wall_ms, self.0))
+    }
+}
+
+/// On the wire 0 means "no time", so it maps to 0 and nothing else does.
+fn shift(ms: u64, by: i64) -> u64 {
+    if ms == 0 {
+        return 0;
+    }
+    ms.saturating_add_signed(by).max(1)
+}
+
+/// The lower and the upper median of the voters' clocks. They are equal for an odd number.
+fn medians(own_ms: u64, others: &[u64]) -> (u64, u64) {
+    let mut all: Vec<u64> = others.iter().copied().chain([own_ms]).collect();
+    all.sort_unstable();
+    (all[(all.len() - 1) / 2], all[all.len() / 2])
+}
 
 /// The clock of one leader's term.
 #[derive(Debug, Clone)]
-pub struct ClusterClock {
+pub(super) struct ClusterClock {
     base: u64,
     since: Instant,
     highest: u64,
-    /// How long the machine had slept, as far as `base` has it.
+    offset: ClockOffset,
+    /// How long the machine had slept, as far as `base` includes it.
     slept: Option<u64>,
-    /// The wall clock is ignored.
-    alarm: bool,
-}
-
-/// A wall clock that is ignored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WallIgnored {
-    /// This node's wall clock, milliseconds since the epoch.
-    pub own_ms: u64,
-    /// What is used in its place.
-    pub used_ms: u64,
+    /// The known clocks disagree and there is no majority, so `offset` may be wrong.
+    is_disputed: bool,
+    /// This node's wall clock is outvoted; `None` before the first check.
+    outvoted: Option<bool>,
+    next_check: Instant,
 }
 
 impl ClusterClock {
-    /// The clock of a new leader. `previous`: the highest cluster time applied; `others`: the other voters' wall
-    /// clocks, in milliseconds since the epoch, as far as they are known.
-    pub fn elected(
-        previous: Timestamp,
-        own_ms: u64,
-        others: &[u64],
-        now: Instant,
-    ) -> (Self, Option<WallIgnored>) {
-        let mut all: Vec<u64> = others.iter().copied().chain([own_ms]).collect();
-        all.sort_unstable();
-        // Of an even count the lower one: a clock that runs ahead would expire mail, and time never goes back.
-        // Nobody can tell which of two is right, though: where the lower one is an hour late, each append of an edge with the right
-        // time is refused as stale (451) until the next election.
-        let median = all[(all.len() - 1) / 2];
-        let tolerance = WALL_TOLERANCE.as_millis() as u64;
-        let (wall, ignored) = if own_ms.abs_diff(median) <= tolerance {
-            (own_ms, None)
-        } else {
-            (
-                median,
-                Some(WallIgnored {
-                    own_ms,
-                    used_ms: median,
-                }),
-            )
-        };
-        let base = wall.max(previous.0);
-        (
-            ClusterClock {
-                base,
-                since: now,
-                highest: base,
-                slept: None,
-                alarm: ignored.is_some(),
-            },
-            ignored,
-        )
+    /// The clock of a new leader. It shows wall time until [`ClusterClock::resume`].
+    pub(super) fn elected(own_ms: u64, others: &[u64], now: Instant) -> Self {
+        // Of two clocks the earlier one is safer, because the later one could expire mail.
+        let (median, upper) = medians(own_ms, others);
+        let agrees = own_ms.abs_diff(median) <= TOLERANCE_MS;
+        let base = if agrees { own_ms } else { median };
+        ClusterClock {
+            base,
+            since: now,
+            highest: base,
+            offset: ClockOffset(0),
+            slept: None,
+            is_disputed: upper - median > TOLERANCE_MS,
+            outvoted: None,
+            next_check: now,
+        }
     }
 
-    /// Cluster time now. Never goes back.
-    pub fn now(&mut self, now: Instant) -> Timestamp {
+    /// Continues after the last entry of the previous terms, which has the time `previous`.
+    fn resume(&mut self, previous: Timestamp, stored: ClockOffset, now: Instant) {
+        let wall_ms = self.wall_ms(now);
+        let is_new = previous.0 == 0;
+        let is_credible = |ms: &u64| {
+            *ms <= previous.plus(GAP_MAX_MS).0 || is_new || planted(Bug::FollowsClockJump)
+        };
+        // Wall time comes first, so that the offset disappears when a wrong clock is corrected.
+        let caught_up = Some(wall_ms).filter(|ms| ms + TOLERANCE_MS >= previous.0);
+        let mut candidates = caught_up.into_iter().chain([stored.to_cluster(wall_ms).0]);
+        let credible = candidates.find(is_credible);
+        let time = credible.unwrap_or(previous.0).max(previous.0);
+        (self.base, self.highest, self.since) = (time, time, now);
+        let offset = ClockOffset::between(time, wall_ms);
+        // Otherwise the small differences between the leaders' clocks would add up.
+        let is_unchanged = offset.0 != 0 && offset.0.abs_diff(stored.0) <= TOLERANCE_MS;
+        self.offset = if is_unchanged { stored } else { offset };
+    }
+
+    /// Cluster time. It never goes back.
+    pub(super) fn now(&mut self, now: Instant) -> Timestamp {
         let elapsed = now.saturating_duration_since(self.since).as_millis() as u64;
         self.highest = self.highest.max(self.base + elapsed);
         Timestamp(self.highest)
     }
 
-    /// How long the machine has slept since it was started, ms.
-    pub fn slept(&mut self, total_ms: u64) {
+    fn wall_ms(&mut self, now: Instant) -> u64 {
+        let time = self.now(now);
+        self.offset.to_wall(time)
+    }
+
+    /// `total_ms`: how long the machine has slept since it booted.
+    pub(super) fn slept(&mut self, total_ms: u64) {
         let before = *self.slept.get_or_insert(total_ms);
         let more = total_ms.saturating_sub(before);
         if more >= SLEEP_MIN_MS {
@@ -93,34 +159,124 @@ impl ClusterClock {
             self.slept = Some(total_ms);
         }
     }
-}
 
-impl ClusterClock {
-    /// Compares the wall clock with cluster time, which does not follow it within a term. `None`: nothing changed since
-    /// the last call; `Some(None)`: they agree again.
-    pub fn check(&mut self, own_ms: u64, now: Instant) -> Option<Option<WallIgnored>> {
-        let used_ms = self.now(now).0;
-        let off = own_ms.abs_diff(used_ms) > WALL_TOLERANCE.as_millis() as u64;
-        if off == self.alarm {
-            return None;
+    /// Changes the offset if most of the voters' clocks have moved. Cluster time is unaffected.
+    fn follow(&mut self, own_ms: u64, others: &[u64], now: Instant) {
+        let (lower, upper) = medians(own_ms, others);
+        self.is_disputed = upper - lower > TOLERANCE_MS;
+        let wall_ms = self.wall_ms(now);
+        let agreed_ms = wall_ms.clamp(lower, upper);
+        if agreed_ms.abs_diff(wall_ms) > TOLERANCE_MS {
+            self.offset = ClockOffset::between(self.now(now).0, agreed_ms);
         }
-        self.alarm = off;
-        Some(off.then_some(WallIgnored { own_ms, used_ms }))
     }
 }
 
-/// Tells people that the wall clock is ignored, or that it is right again; once for each change.
-pub(super) fn say(group: u32, ignored: Option<&WallIgnored>) {
-    let gauge = metrics::gauge!("postroad_clock_ignored", "group" => group.to_string());
-    gauge.set(f64::from(u8::from(ignored.is_some())));
-    if let Some(ignored) = ignored {
-        tracing::error!(
-            group,
-            own_ms = ignored.own_ms,
-            used_ms = ignored.used_ms,
-            "the wall clock of this node is more than a minute from cluster time and is ignored; set it right (NTP)"
-        );
+impl Leader {
+    /// Cluster time minus wall time.
+    pub fn clock_offset(&self) -> ClockOffset {
+        self.clock.offset
     }
+
+    /// The wall time that the voters agree on, in milliseconds since the epoch.
+    pub fn wall_ms(&mut self, now: Instant) -> u64 {
+        self.clock.wall_ms(now)
+    }
+
+    /// Whether it is time for [`Leader::check_clock`].
+    pub fn is_clock_check_due(&self, now: Instant) -> bool {
+        self.ready && now >= self.clock.next_check
+    }
+
+    /// Compares the wall clocks of this node and of the other voters with the leader's wall time.
+    pub fn check_clock(&mut self, own_ms: u64, others: &[u64], now: Instant) {
+        self.clock.next_check = now + CHECK_INTERVAL;
+        let (group, before_ms) = (self.group, self.wall_ms(now));
+        self.clock.follow(own_ms, others, now);
+        let used_ms = self.wall_ms(now);
+        if used_ms != before_ms {
+            tracing::warn!(
+                group,
+                seconds = seconds_between(before_ms, used_ms),
+                "the system clock jumped; nothing expires because of it. Check the clock (NTP)"
+            );
+        }
+        let outvoted = own_ms.abs_diff(used_ms) > TOLERANCE_MS;
+        if self.clock.outvoted.replace(outvoted) == Some(outvoted) {
+            return;
+        }
+        let gauge = metrics::gauge!("postroad_clock_ignored", "group" => group.to_string());
+        gauge.set(f64::from(u8::from(outvoted)));
+        if outvoted {
+            tracing::error!(
+                group,
+                own_ms,
+                used_ms,
+                "this node's clock is ignored: it differs from the other queue nodes by more than \
+                 a minute. Check their clocks (NTP)"
+            );
+        }
+    }
+
+    /// Sets cluster time once the rows are complete; older rows would show a gap that is not real.
+    pub(super) fn resume_clock(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+        let (previous, stored) = (cx.rows.shard().time, ClockOffset::stored(cx.rows));
+        self.clock.resume(previous, stored, cx.now);
+        if previous.0 == 0 {
+            return;
+        }
+        let (last_ms, wall_ms) = (stored.to_wall(previous), self.wall_ms(cx.now));
+        let (group, seconds) = (self.group, seconds_between(last_ms, wall_ms));
+        let counted_ms = self.time(cx.now).0 - previous.0;
+        if wall_ms > last_ms.saturating_add(counted_ms + GAP_LOGGED_MS) {
+            tracing::warn!(
+                group,
+                seconds,
+                "the system clock jumped forward, or the queue was stopped for long; nothing \
+                 expires because of it. If it was not stopped for so long, check the clock (NTP)"
+            );
+            self.retry_from = Some(super::admin::FIRST_ITEM);
+        } else if wall_ms > last_ms.saturating_add(GAP_LOGGED_MS) {
+            tracing::info!(
+                group,
+                seconds,
+                "the queue was stopped for a while, or the system clock jumped forward"
+            );
+        } else if last_ms > wall_ms.saturating_add(TOLERANCE_MS) {
+            tracing::warn!(
+                group,
+                seconds,
+                "the system clock jumped back since the queue last ran; mail is not affected. \
+                 Unless it was corrected, check the clock (NTP)"
+            );
+        }
+    }
+
+    /// Stores the offset for the next leader if it has changed. A disputed one is not stored: the
+    /// next leader would count its error as elapsed time.
+    pub(super) fn store_clock_offset(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+        let offset = self.clock.offset;
+        if self.clock.is_disputed
+            || cx.rows.shard().version_in_force() < RECORDS
+            || ClockOffset::stored(cx.rows) == offset
+        {
+            return;
+        }
+        let batch = RecordBatch {
+            writes: vec![RecordWrite {
+                key: OFFSET_KEY,
+                value: (offset.0 != 0).then(|| Bytes::copy_from_slice(&offset.0.to_be_bytes())),
+                expected: None,
+                expires: None,
+            }],
+            events: Vec::new(),
+        };
+        self.propose(Command::Records(batch), Bytes::new(), Waiter::Internal, cx);
+    }
+}
+
+fn seconds_between(from_ms: u64, to_ms: u64) -> i64 {
+    to_ms.wrapping_sub(from_ms) as i64 / 1000
 }
 
 #[cfg(test)]
@@ -132,91 +288,81 @@ mod tests {
     use super::*;
 
     const HOUR: u64 = 3_600_000;
+    const MONTH: u64 = 720 * HOUR;
+    const T: u64 = 1_760_000_000_000;
+    const LAG: i64 = -(MONTH as i64);
 
     #[test]
-    fn follows_the_monotonic_clock_from_the_own_wall() {
-        let t0 = Instant::now();
-        let (mut clock, ignored) =
-            ClusterClock::elected(Timestamp(0), 10 * HOUR, &[10 * HOUR + 50], t0);
-        assert_eq!(ignored, None);
-        assert_eq!(
-            clock.now(t0 + Duration::from_secs(3)),
-            Timestamp(10 * HOUR + 3_000)
-        );
-        assert_eq!(
-            clock.now(t0),
-            Timestamp(10 * HOUR + 3_000),
-            "it never goes back"
-        );
+    fn only_a_credible_gap_counts() {
+        let now = Instant::now();
+        for (what, previous, stored, wall, time, offset) in [
+            ("a new shard", 0, 0, T, T, 0),
+            ("a night", T, 0, T + 14 * HOUR, T + 14 * HOUR, 0),
+            ("a clock that is slightly late", T, 0, T - 900, T, 0),
+            ("a jump forward", T, 0, T + MONTH, T, LAG),
+            ("a night after it", T, LAG, T + MONTH + HOUR, T + HOUR, LAG),
+            ("a late clock after it", T, LAG, T + MONTH - 900, T, LAG),
+            ("a second jump", T, LAG, T + 2 * MONTH, T, 2 * LAG),
+            ("its correction", T, LAG, T + HOUR, T + HOUR, 0),
+            ("a jump back", T, 0, T - MONTH, T, -LAG),
+            ("an hour later", T, -LAG, T - MONTH + HOUR, T + HOUR, -LAG),
+            ("its correction", T, -LAG, T + HOUR, T + HOUR, 0),
+        ] {
+            let mut clock = ClusterClock::elected(wall, &[], now);
+            clock.resume(Timestamp(previous), ClockOffset(stored), now);
+            let found = (clock.now(now).0, clock.offset.0);
+            assert_eq!(found, (time, offset), "{what}");
+        }
     }
 
     #[test]
-    fn a_lying_wall_clock_is_outvoted() {
-        let t0 = Instant::now();
-        let (mut clock, ignored) =
-            ClusterClock::elected(Timestamp(0), 99 * HOUR, &[10 * HOUR, 10 * HOUR + 7], t0);
-        assert_eq!(
-            ignored,
-            Some(WallIgnored {
-                own_ms: 99 * HOUR,
-                used_ms: 10 * HOUR + 7
-            })
-        );
-        assert_eq!(clock.now(t0), Timestamp(10 * HOUR + 7));
+    fn time_follows_the_monotonic_clock_and_never_goes_back() {
+        let start = Instant::now();
+        let mut clock = ClusterClock::elected(T, &[T + 50], start);
+        let later = start + Duration::from_secs(3);
+        assert_eq!(clock.now(later), Timestamp(T + 3_000));
+        assert_eq!(clock.now(start), Timestamp(T + 3_000));
     }
 
     #[test]
-    fn of_two_clocks_the_one_that_runs_ahead_does_not_win() {
-        let t0 = Instant::now();
-        let six_days_ahead = 10 * HOUR + 144 * HOUR;
-        let (mut clock, ignored) =
-            ClusterClock::elected(Timestamp(0), six_days_ahead, &[10 * HOUR], t0);
-        assert!(ignored.is_some());
-        assert_eq!(clock.now(t0), Timestamp(10 * HOUR));
+    fn one_wrong_clock_is_outvoted() {
+        let now = Instant::now();
+        for others in [&[T, T][..], &[T]] {
+            let mut clock = ClusterClock::elected(T + HOUR, others, now);
+            for own_ms in [T + MONTH, T - MONTH] {
+                clock.follow(own_ms, others, now);
+                assert_eq!((clock.now(now).0, clock.wall_ms(now)), (T, T));
+            }
+        }
     }
 
     #[test]
-    fn time_that_was_applied_is_never_undercut() {
-        let t0 = Instant::now();
-        let (mut clock, _) = ClusterClock::elected(Timestamp(11 * HOUR), 10 * HOUR, &[], t0);
-        assert_eq!(clock.now(t0), Timestamp(11 * HOUR));
+    fn a_jump_of_most_clocks_moves_only_wall_time() {
+        let now = Instant::now();
+        let mut clock = ClusterClock::elected(T, &[], now);
+        for wall_ms in [T + MONTH, T - HOUR, T] {
+            clock.follow(T, &[wall_ms, wall_ms], now);
+            assert_eq!((clock.now(now).0, clock.wall_ms(now)), (T, wall_ms));
+        }
     }
 
     #[test]
-    fn a_quiet_shard_comes_due_after_any_gap() {
-        let t0 = Instant::now();
-        let (mut clock, _) = ClusterClock::elected(Timestamp(HOUR), 200 * HOUR, &[], t0);
-        assert_eq!(clock.now(t0), Timestamp(200 * HOUR));
-    }
-
-    /// Each id that an edge made after a laptop woke up was refused as stale, until the queue was started anew.
-    #[test]
-    fn a_machine_that_slept_has_the_time_that_passed() {
-        let t0 = Instant::now();
-        let (mut clock, _) = ClusterClock::elected(Timestamp(0), 10 * HOUR, &[], t0);
+    fn sleep_counts_as_elapsed_time() {
+        let now = Instant::now();
+        let mut clock = ClusterClock::elected(T, &[], now);
         clock.slept(5 * HOUR);
-        assert_eq!(clock.now(t0), Timestamp(10 * HOUR), "slept before");
+        assert_eq!(clock.now(now), Timestamp(T), "slept before");
         clock.slept(5 * HOUR + 3);
-        assert_eq!(clock.now(t0), Timestamp(10 * HOUR), "noise");
+        assert_eq!(clock.now(now), Timestamp(T), "noise");
         clock.slept(13 * HOUR);
         clock.slept(13 * HOUR + 3);
-        assert_eq!(clock.now(t0), Timestamp(18 * HOUR));
-        assert_eq!(clock.check(18 * HOUR, t0), None);
+        clock.follow(T + 8 * HOUR, &[], now);
+        assert_eq!((clock.now(now).0, clock.offset.0), (T + 8 * HOUR, 0));
     }
 
     #[test]
-    fn a_wall_clock_that_jumps_within_a_term_raises_one_alarm_and_moves_nothing() {
-        let t0 = Instant::now();
-        let (mut clock, _) = ClusterClock::elected(Timestamp(0), 10 * HOUR, &[], t0);
-        let after = |s| t0 + Duration::from_secs(s);
-        assert_eq!(clock.check(10 * HOUR + 59_000, t0), None, "within a minute");
-        let jumped = WallIgnored {
-            own_ms: 12 * HOUR,
-            used_ms: 10 * HOUR + 1_000,
-        };
-        assert_eq!(clock.check(12 * HOUR, after(1)), Some(Some(jumped)));
-        assert_eq!(clock.check(12 * HOUR, after(2)), None, "it is said once");
-        assert_eq!(clock.now(after(3)), Timestamp(10 * HOUR + 3_000));
-        assert_eq!(clock.check(10 * HOUR, after(4)), Some(None), "right again");
+    fn no_time_stays_no_time() {
+        assert_eq!(ClockOffset(LAG).to_wall(Timestamp(0)), 0);
+        assert_eq!(ClockOffset(LAG).to_cluster(5), Timestamp(1));
     }
 }

@@ -7,8 +7,6 @@ use super::{BodyCache, Out, Streams};
 /// What a leader is told of the world beyond its shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Environment {
-    /// This node's wall clock, milliseconds since the epoch.
-    pub wall_ms: u64,
     /// How long this machine has slept since it was started, ms. Monotonic clocks stand still meanwhile.
     pub slept_ms: u64,
     /// The newest version of the state machine that the program of every voter of the group knows.

@@ -16,7 +16,7 @@ impl Leader {
         results: &[RecipientResult],
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        let waited = self.time(cx.now).0.saturating_sub(message.arrived.0);
+        let waited = self.wall_ms(cx.now).saturating_sub(message.arrived.0);
         let detail = self.policy.reports.log_addresses;
         let from = RecipientId { item, number: 0 };
         let recipients = cx.rows.recipients();

@@ -191,7 +191,7 @@ impl Leader {
         (occasion, again): (Occasion, bool),
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        let time = self.time(cx.now);
+        let wall_ms = self.wall_ms(cx.now);
         let Some((stream, attachment)) = self.attachment(session, cx.streams) else {
             return;
         };
@@ -233,8 +233,8 @@ impl Leader {
             item: Some(item_ref(item)),
             token: grant.0.0,
             session: session.0,
-            deadline_ms: grant.1.0,
-            cluster_time_ms: time.0,
+            deadline_ms: self.clock_offset().to_wall(grant.1),
+            cluster_time_ms: wall_ms,
             attempts: row.attempts,
             unreached: row.unreached,
             backlog: counts.map_or(0, |counts| counts.waiting),

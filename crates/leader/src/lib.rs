@@ -49,7 +49,7 @@ use rand::rngs::SmallRng;
 
 pub use admin::ACT_ITEMS_MAX;
 pub use bodies::BodyCache;
-pub use clock::{ClusterClock, WALL_TOLERANCE, WallIgnored};
+pub use clock::{ClockOffset, WALL_TOLERANCE};
 pub use context::{Environment, LeaderContext};
 pub use hints::{Hint, Routed};
 pub use lease::{item_id, item_ref};
@@ -67,12 +67,14 @@ pub use upgrade::{KnownVersions, Upgrade, UpgradeChoice, UpgradeGate};
 
 use availability::DeliveryAvailability;
 use chunks::Chunks;
+use clock::ClusterClock;
 use grants::Grants;
 use lease::GRANTED;
 use planted::{Mutation as Bug, planted};
 use waiter::Waiter;
 
 use replica::node::{Ack, Proposal};
+use replica::wire::log::encode_with_offset;
 
 /// How a leader decides, from settings.
 #[derive(Clone, Debug)]
@@ -112,6 +114,8 @@ pub struct Leader {
     ready: bool,
     waits: bool,
     clock: ClusterClock,
+    /// After a gap that did not count: the next item to make due.
+    retry_from: Option<ItemId>,
     policy: Policy,
     rng: SmallRng,
     next_ticket: Arc<std::sync::atomic::AtomicU64>,
@@ -167,15 +171,7 @@ pub struct LeaderConfig {
 
 impl Leader {
     /// A leader that was elected just now. `own_ms` and `others`: wall clocks of this node and of the other voters.
-    pub fn elected(
-        config: LeaderConfig,
-        rows: &mut impl ShardRows,
-        own_ms: u64,
-        others: &[u64],
-        now: Instant,
-    ) -> Leader {
-        let (clock, ignored) = ClusterClock::elected(rows.shard().time, own_ms, others, now);
-        clock::say(config.group, ignored.as_ref());
+    pub fn elected(config: LeaderConfig, own_ms: u64, others: &[u64], now: Instant) -> Leader {
         let shard = config.group.saturating_sub(1);
         Leader {
             group: config.group,
@@ -184,7 +180,8 @@ impl Leader {
             applied: config.applied,
             ready: false,
             waits: config.waits,
-            clock,
+            clock: ClusterClock::elected(own_ms, others, now),
+            retry_from: None,
             policy: config.policy,
             rng: SmallRng::seed_from_u64(
                 config.seed ^ (u64::from(config.group) << 48) ^ config.term,
@@ -254,6 +251,7 @@ impl Leader {
     /// The first entry of its own term was applied: the rows are whole.
     pub fn begin(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.ready = true;
+        self.resume_clock(cx);
         let time = self.time(cx.now);
         self.scheduler = Scheduler::start(cx.rows, queue::scheduler::Limits::default());
         self.scheduler.load(cx.rows, time);
@@ -288,10 +286,8 @@ impl Leader {
         let urgent = !matches!(command, Command::Append(_) | Command::BodyChunk { .. });
         let ticket = self.ticket();
         self.waiters.insert(ticket, waiter);
-        let context = replica::wire::log::encode(&LogEntry {
-            time: self.time(cx.now),
-            command,
-        });
+        let time = self.time(cx.now);
+        let context = encode_with_offset(&LogEntry { time, command }, self.clock_offset().0);
         cx.out.proposals.push(Proposal {
             ticket,
             context,
@@ -383,9 +379,8 @@ impl Leader {
         }
         if cx.now >= self.next_timer_scan {
             self.next_timer_scan = cx.now + TIMER_SCAN;
-            if let Some(changed) = self.clock.check(environment.wall_ms, cx.now) {
-                clock::say(self.group, changed.as_ref());
-            }
+            self.store_clock_offset(cx);
+            self.retry_after_gap(cx);
             self.depth.show(&cx.rows.shard());
             self.expire_sessions(cx);
             for settle in std::mem::take(&mut self.to_take_back) {

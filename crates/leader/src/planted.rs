@@ -76,6 +76,10 @@ pub enum Mutation {
     FullRefusesDeletes,
     /// Expired records stay until somebody writes.
     ExpiredRecordsStay,
+    /// Cluster time follows a wall clock that jumps far ahead.
+    FollowsClockJump,
+    /// The age of a message id is measured in cluster time instead of wall time.
+    StaleByClusterTime,
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -15,11 +15,15 @@ impl Leader {
     /// that people can make room and webhooks keep their cursors.
     pub fn write_records(
         &mut self,
-        batch: RecordBatch,
+        mut batch: RecordBatch,
         request: RequestId,
         full: bool,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
+        // Clients give expiries in wall time.
+        for write in &mut batch.writes {
+            write.expires = write.expires.map(|at| self.clock_offset().to_cluster(at.0));
+        }
         match self.refuse_records(&batch, full, cx.rows) {
             Some(answer) => cx.out.answers.push((request, answer)),
             None => self.propose(

@@ -199,14 +199,19 @@ impl Leader {
         let told = self.policy.reports.clone();
         let from = told.reports.of(tenant, &near, admitted);
         say_stand_in(from);
-        let time = self.time(now);
+        let (time, offset) = (self.time(now), self.clock_offset());
+        let wall_ms = offset.to_wall(time);
         let random = self.rng.random::<u128>();
-        let id = mail::in_shard_of(Ulid::from_parts(time.0, random), about);
+        let id = mail::in_shard_of(Ulid::from_parts(wall_ms, random), about);
         let (id_text, queue_id) = (id.to_string(), about.to_string());
-        let until = (reason == Reason::Delayed).then_some(message.expires.0);
+        let until = (reason == Reason::Delayed).then_some(offset.to_wall(message.expires));
         let reported: Vec<_> = recipients
             .iter()
-            .map(|told| reported(told, reason, until))
+            .map(|told| {
+                let mut reported = reported(told, reason, until);
+                reported.last_attempt_millis = told.attempt.map(|at| offset.to_wall(at));
+                reported
+            })
             .collect();
         let (header, content) = match returns_whole(message) && reason == Reason::Failed {
             true => {
@@ -229,7 +234,7 @@ impl Leader {
             },
             reporting_mta: from.domain,
             id: &id_text,
-            now_millis: time.0,
+            now_millis: wall_ms,
             return_path: &message.return_path,
             queue_id: &queue_id,
             arrival_millis: message.arrived.0,
@@ -267,7 +272,7 @@ impl Leader {
                 ..Origin::default()
             }),
             trace_context: message.trace_context.clone(),
-            arrived: time,
+            arrived: Timestamp(wall_ms),
             dsn: None,
         };
         metrics::counter!("postroad_reports_total", "kind" => reason.label(recipients))

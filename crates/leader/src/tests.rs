@@ -20,6 +20,7 @@ use super::*;
 use crate::{AppendKind, Outgoing, RequestId};
 
 mod behind;
+mod clock;
 mod heads;
 mod hints;
 mod overdue;
@@ -63,7 +64,7 @@ impl World {
 
     /// The same before it knows what its predecessor left.
     fn elected() -> World {
-        let mut rows = MemoryRows::default();
+        let rows = MemoryRows::default();
         let now = Instant::now();
         let config = LeaderConfig {
             group: 1,
@@ -80,7 +81,7 @@ impl World {
             seed: 1,
             tickets: Arc::default(),
         };
-        let leader = Leader::elected(config, &mut rows, WALL, &[], now);
+        let leader = Leader::elected(config, WALL, &[], now);
         let mut streams = Streams::default();
         let hello = v1::LeaseHello {
             node: "delivery-1".into(),
@@ -143,7 +144,6 @@ impl World {
     fn run(&mut self) -> Vec<Command> {
         self.now += 2 * WINDOW;
         let environment = Environment {
-            wall_ms: WALL,
             slept_ms: 0,
             members_know: self.members_know,
         };
@@ -250,9 +250,8 @@ fn appended(outcome: v1::AppendOutcome) -> Option<Answer> {
 
 fn open(sequence: u64) -> Request {
     Request::Open(v1::OpenSession {
-        shard: 0,
-        holding: Vec::new(),
         sequence,
+        ..Default::default()
     })
 }
 
@@ -433,7 +432,6 @@ fn settles_leave_with_their_window_also_when_grants_leave_before() {
     };
     world.streams.credit(1, &credit);
     let environment = Environment {
-        wall_ms: WALL,
         slept_ms: 0,
         members_know: world.members_know,
     };

@@ -148,7 +148,7 @@ pub const GAUGES: &[Metric] = &[
     (
         "postroad_clock_ignored",
         &[("group", "")],
-        "1 while the wall clock of this node is ignored because it is more than a minute off: set it right (NTP).",
+        "1 while the wall clock of this node is ignored because it is more than a minute from those of the other queue nodes: set it right (NTP).",
     ),
     (
         "postroad_disk_limit_bytes",

@@ -337,7 +337,7 @@ impl Directory {
         self.topology.subscribe()
     }
 
-    /// The cluster time of a shard that this node leads, for the topology.
+    /// The agreed wall time of a shard that this node leads, for the topology; 0 if it leads none.
     pub fn set_cluster_time(&self, ms: u64) {
         self.write(|i| i.cluster_time_ms = ms);
     }
@@ -373,6 +373,7 @@ impl Directory {
             t.groups = groups;
             t.nodes = nodes;
             t.cluster_time_ms = time;
+            t.time_is_current = time > 0;
             t.state_machine = allowed;
         });
     }

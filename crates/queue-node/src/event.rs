@@ -14,7 +14,7 @@ mod records;
 mod reply;
 
 pub use asked::{MembersCall, PutCall, Question, UpgradeAsked};
-pub use records::{RecordsCall, RecordsChanged};
+pub use records::{RecordClock, RecordsCall, RecordsChanged};
 pub use reply::{AppendReply, SettleReply};
 
 use std::sync::mpsc::Sender;

@@ -13,6 +13,8 @@ use crate::outage::Outage;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{Topology, WatchTopologyRequest};
 
+/// A time that is further behind the estimate is not just late: the clock was set back.
+const SET_BACK_MIN_MS: u64 = 30_000;
 /// Topology comes at least every 5 s; three times that without any is a dead node.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// The first pause after a node that cannot be followed; doubled up to the next, with jitter of a half.
@@ -174,9 +176,11 @@ impl TopologyView {
                 .collect();
         }
         if heard.cluster_time_ms > 0 {
-            // Nodes differ by what each applied; the estimate never goes back.
+            // Nodes differ slightly, so the estimate goes back only when their clocks were set back.
             let before = self.cluster_time_ms(now).unwrap_or(0);
-            self.cluster_time = Some((heard.cluster_time_ms.max(before), now));
+            let ms = heard.cluster_time_ms;
+            let was_set_back = heard.time_is_current && before.saturating_sub(ms) > SET_BACK_MIN_MS;
+            self.cluster_time = Some((if was_set_back { ms } else { ms.max(before) }, now));
         }
     }
 }
@@ -421,6 +425,18 @@ mod tests {
         assert!(!followed.leave("b"), "the other still is");
         assert_eq!(followed.choose(&all[..1], 7), None);
         assert!(followed.leave("a"), "nobody is");
+    }
+
+    #[test]
+    fn cluster_time_follows_a_clock_that_is_set_back() {
+        let (mut view, now) = (TopologyView::default(), Instant::now());
+        view.merge(heard(&[], 900_000), now);
+        let mut earlier = heard(&[], 1_000);
+        view.merge(earlier.clone(), now);
+        assert_eq!(view.cluster_time_ms(now), Some(900_000), "a former leader");
+        earlier.time_is_current = true;
+        view.merge(earlier, now);
+        assert_eq!(view.cluster_time_ms(now), Some(1_000));
     }
 
     #[test]

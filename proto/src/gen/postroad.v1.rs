@@ -135,6 +135,9 @@ pub struct LogEntry {
     /// decided by the leader; due times compare only with this
     #[prost(uint64, tag = "2")]
     pub cluster_time_ms: u64,
+    /// cluster time minus wall time; dates the entry's events and changes no row
+    #[prost(sint64, tag = "3")]
+    pub clock_offset_ms: i64,
     #[prost(
         oneof = "log_entry::Command",
         tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49"
@@ -983,7 +986,7 @@ pub struct Topology {
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "2")]
     pub shards: u32,
-    /// 0: no leader has said it yet
+    /// the wall time that the queue nodes agree on; 0: unknown
     #[prost(uint64, tag = "3")]
     pub cluster_time_ms: u64,
     #[prost(message, repeated, tag = "4")]
@@ -993,6 +996,9 @@ pub struct Topology {
     /// version in force, as far as edges and delivery nodes may use it; 0: 3
     #[prost(uint32, tag = "6")]
     pub state_machine: u32,
+    /// cluster_time_ms comes from a present leader, so it also counts if it went back
+    #[prost(bool, tag = "7")]
+    pub time_is_current: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupLeader {

@@ -8,6 +8,8 @@ use crate::world::World;
 
 /// An hour, ms.
 const HOUR_MS: i64 = 3_600_000;
+/// Longer than any gap that cluster time follows, ms.
+const MONTH_MS: i64 = 720 * HOUR_MS;
 /// Steps after which a replica that stood still hears its peers again, at most.
 const PEERS_LATE: u64 = 40;
 /// Steps for which a write may find no room before the process starts again, as a real one does.
@@ -99,6 +101,10 @@ impl World {
             self.replicas[k].paused_until = until;
             self.note(|| format!("replica {} stands still until {until}", k + 1));
         }
+        if self.rng.chance(self.faults.all_walls_jump) {
+            let shift = [0, MONTH_MS, MONTH_MS, -MONTH_MS][self.one_of(4)];
+            self.shift_walls(shift);
+        }
         // One clock at a time lies, and only when all know each other's: of two clocks nobody can tell the right one.
         let known = self
             .replicas
@@ -107,7 +113,7 @@ impl World {
         if known && self.rng.chance(self.faults.wall_jump) {
             let last = self.liar.take();
             if let Some(last) = last {
-                self.replicas[last].wall_offset = self.rng.below(3000) as i64;
+                self.replicas[last].wall_offset = self.wall_shift + self.rng.below(3000) as i64;
                 // And the others hear of it: what they remember must not be a second lie.
                 let (peer, wall) = (last as u64 + 1, self.replicas[last].wall(self.now));
                 for replica in &mut self.replicas {
@@ -118,11 +124,24 @@ impl World {
             if last.is_none() || self.rng.one_in(2) {
                 let k = self.one_of(count);
                 let ahead = self.rng.one_in(2);
-                self.replicas[k].wall_offset = if ahead { HOUR_MS } else { -HOUR_MS };
+                self.replicas[k].wall_offset =
+                    self.wall_shift + if ahead { HOUR_MS } else { -HOUR_MS };
                 self.liar = Some(k);
                 self.note(|| format!("the wall clock of replica {} jumps", k + 1));
             }
         }
+    }
+
+    /// Sets the wall clocks of all replicas and edges `shift` ms from true time.
+    fn shift_walls(&mut self, shift: i64) {
+        let step = shift - std::mem::replace(&mut self.wall_shift, shift);
+        for replica in &mut self.replicas {
+            replica.wall_offset += step;
+            for (wall, _) in replica.walls.values_mut() {
+                *wall = wall.saturating_add_signed(step);
+            }
+        }
+        self.note(|| format!("all wall clocks jump by {step} ms"));
     }
 
     /// Steps for which somebody stands still: often longer than an election takes, sometimes several times as long as a lease session lives.

@@ -102,7 +102,8 @@ impl World {
 
     /// A client has a message.
     fn begin(&mut self, e: usize) {
-        let wall = EPOCH_MS + (self.now + self.leapt) * STEP_MS;
+        let true_ms = EPOCH_MS + (self.now + self.leapt) * STEP_MS;
+        let wall = true_ms.saturating_add_signed(self.wall_shift);
         let view = &self.edges[e].view;
         self.attempted += 1;
         let number = self.attempted;

@@ -95,6 +95,8 @@ pub struct Faults {
     pub pause: u64,
     /// Steps: the wall clock of one of a minority jumps by up to an hour.
     pub wall_jump: u64,
+    /// Steps: all wall clocks jump by a month, or are corrected. The last jump outlasts the faults.
+    pub all_walls_jump: u64,
     /// Monotonic clocks run this much fast or slow at most, per mille.
     pub drift: u64,
     /// Fetches for followers: come to nothing.
@@ -234,6 +236,7 @@ impl Faults {
             Profile::Clocks => Faults {
                 pause: 120,
                 wall_jump: 60,
+                all_walls_jump: 500,
                 drift: 20,
                 transfer: 100,
                 turn: 60,

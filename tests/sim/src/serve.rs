@@ -125,11 +125,7 @@ impl World {
             tickets: replica.serving.numbers.clone(),
         };
         let (wall, others) = (replica.wall(self.now), replica.other_walls(self.now));
-        let mut rows = Located {
-            rows: &mut replica.rows,
-            live: &replica.live,
-        };
-        let leader = Leader::elected(config, &mut rows, wall, &others, now);
+        let leader = Leader::elected(config, wall, &others, now);
         replica.serving.leader = Some(leader);
     }
 
@@ -187,14 +183,20 @@ impl World {
         let versions = self.replicas.iter().map(|replica| replica.knows);
         let members_know = versions.min().unwrap_or(NEWEST);
         let environment = Environment {
-            wall_ms: self.replicas[k].wall(self.now),
             slept_ms: 0,
             members_know,
         };
         if self.rng.one_in(2) {
             self.read_headers(k);
         }
-        self.with_leader(k, |leader, cx| leader.run(environment, cx));
+        let replica = &self.replicas[k];
+        let (wall, others) = (replica.wall(self.now), replica.other_walls(self.now));
+        self.with_leader(k, |leader, cx| {
+            leader.run(environment, cx);
+            if leader.is_clock_check_due(cx.now) {
+                leader.check_clock(wall, &others, cx.now);
+            }
+        });
     }
 
     fn read_headers(&mut self, k: usize) {

@@ -148,6 +148,10 @@ pub fn all_bugs() -> Vec<Bug> {
             "an item whose body could not be read is taken back, though it was handed out on another stream";
         TrustsOldRows: Seeds(Profile::Clocks),
             "a leader that was replaced says that items which it never heard of are over";
+        FollowsClockJump: Seeds(Profile::Clocks),
+            "cluster time follows wall clocks that jump a month ahead";
+        StaleByClusterTime: Seeds(Profile::Clocks),
+            "no mail is accepted while cluster time differs from the wall clocks";
         AppendsEarly: Scenario(scenarios::new_facts_wait_for_their_version),
             "an append of version 4 is taken before that version is in force";
         OldNodeServed: Scenario(scenarios::an_old_delivery_node_is_refused),

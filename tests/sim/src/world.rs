@@ -115,6 +115,8 @@ pub struct World {
     /// Replicas whose disk fails, or whose clock lies: few enough that a majority is sound.
     pub condemned: BTreeSet<usize>,
     pub liar: Option<usize>,
+    /// How far all wall clocks are from true time, ms.
+    pub wall_shift: i64,
     pub attempted: u64,
     /// Chance of upgrades, apart from that of everything else.
     pub upgrades: Rng,
@@ -198,6 +200,7 @@ impl World {
             trace: Trace::new(seed, trace),
             origin,
             leapt: 0,
+            wall_shift: 0,
             condemned: BTreeSet::new(),
             liar: None,
             attempted: 0,

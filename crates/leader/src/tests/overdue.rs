@@ -8,8 +8,12 @@ const MINUTE: Duration = Duration::from_secs(60);
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
 impl World {
-    /// Another leader, after a time without any: its wall clock says how long that was.
+    /// Another leader, after the shard has run for so long without delivery nodes.
     fn elected_after(mut self, away: Duration) -> World {
+        self.rows.set_shard(queue::ShardState {
+            time: Timestamp(WALL + away.as_millis() as u64),
+            ..self.rows.shard()
+        });
         self.elect(away);
         self.turn(|leader, cx| leader.begin(cx));
         self
@@ -27,11 +31,11 @@ impl World {
             tickets: Arc::default(),
         };
         let wall = WALL + away.as_millis() as u64;
-        self.leader = Leader::elected(config, &mut self.rows, wall, &[], self.now);
+        self.leader = Leader::elected(config, wall, &[], self.now);
     }
 
     /// Time passes, second by second, for a node that is there; what was proposed.
-    fn pass(&mut self, session: u64, time: Duration) -> Vec<Command> {
+    pub(super) fn pass(&mut self, session: u64, time: Duration) -> Vec<Command> {
         let mut commands = Vec::new();
         for _ in 0..time.as_secs() {
             self.now += Duration::from_secs(1);
@@ -58,7 +62,7 @@ impl World {
     }
 
     /// No host could be reached for it.
-    fn fail(&mut self, session: u64, handout: (ItemId, Token)) {
+    pub(super) fn fail(&mut self, session: u64, handout: (ItemId, Token)) {
         self.fail_with(session, handout, 0);
     }
 
@@ -115,7 +119,7 @@ impl World {
         self.leader.busy(session, &destination, 3_600_000, now);
     }
 
-    fn lives(&mut self, item: ItemId) -> bool {
+    pub(super) fn lives(&mut self, item: ItemId) -> bool {
         self.rows.items().get(&item).is_some()
     }
 }
@@ -128,9 +132,9 @@ fn timers(commands: &[Command]) -> usize {
         .count()
 }
 
-/// A laptop that was off for a week returned all that had waited, without an attempt or after a single one.
+/// A queue that had no delivery node for a week returned all that had waited, without an attempt or after a single one.
 #[test]
-fn mail_that_expired_while_all_was_off_is_tried_for_some_minutes() {
+fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
     let mut world = World::new();
     let item = world.append(1);
     let mut world = world.elected_after(WEEK);
@@ -245,7 +249,6 @@ fn what_is_due_at_once_is_worked_off_in_one_go() {
     world.now += Duration::from_secs(20);
     let mut due = 0;
     let environment = Environment {
-        wall_ms: WALL,
         slept_ms: 0,
         members_know: world.members_know,
     };

@@ -133,7 +133,7 @@ fn list(request: &v1::ListRequest, rows: &mut impl ShardRows, leader: &Leader) -
             _ => None,
         },
         arrived_until: time(wire.arrived_until_ms),
-        expires_until: time(wire.expires_until_ms),
+        expires_until: time(leader.clock_offset().to_cluster(wire.expires_until_ms).0),
     };
     let after = replica::wire::log::item_ref(request.after.clone()).ok();
     let list = view::list(rows, &filter, after, limit(request.limit));
@@ -184,6 +184,7 @@ fn item_summary(
             ("Settled", due, why.to_owned())
         }
     };
+    let offset = leader.clock_offset();
     v1::ItemSummary {
         item: Some(to_item_ref(id)),
         destination: item.destination.to_string(),
@@ -193,8 +194,8 @@ fn item_summary(
         return_path: message.return_path.to_string(),
         size: message.size,
         arrived_ms: message.arrived.0,
-        due_ms,
-        expires_ms: message.expires.0,
+        due_ms: offset.to_wall(Timestamp(due_ms)),
+        expires_ms: offset.to_wall(message.expires),
         attempts: item.attempts,
         reason,
         recipients: Vec::new(),
@@ -202,7 +203,7 @@ fn item_summary(
         recipient_count: item.recipients_left,
         node: node.unwrap_or_default().to_owned(),
         paused: paused.to_string(),
-        paused_until_ms: paused_until.0,
+        paused_until_ms: offset.to_wall(paused_until),
     }
 }
 

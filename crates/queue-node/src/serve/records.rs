@@ -5,14 +5,13 @@ use proto::client::{RECORD_GETS_MAX, RECORD_KEY_MAX};
 use proto::identity::tenant_scope;
 use proto::v1::records_server::Records;
 use proto::{Right, require, v1};
-use queue::Timestamp;
 use replica::state::RecordPage;
-use replica::wire::log::{batch_from_request, record_to_wire};
+use replica::wire::log::batch_from_request;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status};
 
 use super::{Answers, Services};
-use crate::event::{RecordsCall, StateEvent};
+use crate::event::{RecordClock, RecordsCall, StateEvent};
 
 /// Gets and pages that a process works on at once. Further ones wait here instead of in front of mail.
 const READS_MAX: usize = 8;
@@ -96,9 +95,11 @@ impl Records for Services {
         check_key(None, &request.after)?;
         let mut answer = v1::ListRecordsResponse::default();
         match self.record_page(request).await? {
-            Some((page, _, time)) => {
-                let live = page.rows.into_iter().filter(|(_, row)| row.is_live(time));
-                answer.records = live.map(|(key, row)| record_to_wire(key, &row)).collect();
+            Some((page, _, clock)) => {
+                let rows = page.rows.into_iter();
+                answer.records = rows
+                    .filter_map(|(key, row)| clock.present(key, &row))
+                    .collect();
                 answer.next = page.next.unwrap_or_default();
             }
             None => answer.not_leader = self.records_leader(shard),
@@ -155,7 +156,7 @@ impl Services {
     pub(super) async fn record_page(
         &self,
         request: v1::ListRecordsRequest,
-    ) -> Result<Option<(RecordPage, u64, Timestamp)>, Status> {
+    ) -> Result<Option<(RecordPage, u64, RecordClock)>, Status> {
         let (permit, shard) = (READS.acquire().await, request.shard);
         let scan = self.ask_records(shard, |to| RecordsCall::Scan(request, to));
         let Some((scan, index, time)) = scan.await else {

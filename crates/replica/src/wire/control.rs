@@ -72,6 +72,7 @@ pub fn encode(command: &ControlCommand, cluster_time_ms: u64) -> Bytes {
     let entry = v1::LogEntry {
         version,
         cluster_time_ms,
+        clock_offset_ms: 0,
         command: Some(command),
     };
     entry.encode_to_vec().into()
@@ -388,6 +389,7 @@ mod tests {
         let entry = v1::LogEntry {
             version: 1,
             cluster_time_ms: 1,
+            clock_offset_ms: 0,
             command: Some(Command::ExpireUpload(expire)),
         };
         assert!(matches!(

@@ -79,7 +79,16 @@ pub enum WireError {
 
 /// The context of an entry. Its length is not checked here: see [`CONTEXT_MAX`].
 pub fn encode(facts: &LogEntry) -> Bytes {
-    to_wire::entry(facts).encode_to_vec().into()
+    encode_with_offset(facts, 0)
+}
+
+/// Like [`encode`], with the leader's cluster time minus wall time, which dates the entry's events.
+pub fn encode_with_offset(facts: &LogEntry, clock_offset_ms: i64) -> Bytes {
+    let entry = v1::LogEntry {
+        clock_offset_ms,
+        ..to_wire::entry(facts)
+    };
+    entry.encode_to_vec().into()
 }
 
 /// Decodes a shard's entry. `known`: the newest version of the state machine that this program claims to know.
@@ -87,13 +96,22 @@ pub fn encode(facts: &LogEntry) -> Bytes {
 /// # Errors
 /// Any [`WireError`]: the replica cannot go on past this entry.
 pub fn decode(context: &[u8], known: u32) -> Result<LogEntry, WireError> {
+    decode_with_offset(context, known).map(|(facts, _)| facts)
+}
+
+/// The reverse of [`encode_with_offset`].
+///
+/// # Errors
+/// As [`decode`].
+pub fn decode_with_offset(context: &[u8], known: u32) -> Result<(LogEntry, i64), WireError> {
     let entry = v1::LogEntry::decode(context)?;
     check_version(entry.version, known)?;
     let command = entry.command.ok_or(WireError::UnknownCommand)?;
-    Ok(LogEntry {
+    let facts = LogEntry {
         time: Timestamp(entry.cluster_time_ms),
         command: from_wire::command(command)?,
-    })
+    };
+    Ok((facts, entry.clock_offset_ms))
 }
 
 /// Whether an entry with this context brings mail: an append, or a part of a large one. Only the tags are read, as every

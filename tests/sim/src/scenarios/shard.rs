@@ -75,11 +75,7 @@ impl Shard {
             seed: 1,
             tickets: Arc::default(),
         };
-        let mut located = Located {
-            rows: &mut rows,
-            live: &BTreeMap::new(),
-        };
-        let leader = Leader::elected(config, &mut located, WALL, &[], start);
+        let leader = Leader::elected(config, WALL, &[], start);
         let mut shard = Shard {
             leader,
             streams: Streams::default(),
@@ -186,7 +182,6 @@ impl Shard {
             }
             self.seconds += 1;
             let environment = Environment {
-                wall_ms: WALL + self.seconds * 1000,
                 slept_ms: 0,
                 members_know: self.rows.shard().version_in_force(),
             };

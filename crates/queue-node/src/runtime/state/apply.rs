@@ -94,8 +94,11 @@ impl StateThread {
                 return;
             }
             if !context.is_empty() {
-                match replica::wire::log::decode(&context, self.known) {
-                    Ok(facts) => effects = events.apply(&mut shard.rows, entry.index, &facts),
+                match replica::wire::log::decode_with_offset(&context, self.known) {
+                    Ok((facts, offset_ms)) => {
+                        let offset = leader::ClockOffset(offset_ms);
+                        effects = events.apply(&mut shard.rows, entry.index, &facts, offset);
+                    }
                     Err(error) => {
                         let text = format!(
                             "entry {} of group {group} cannot be understood: {error}. This replica stops; start it with \

@@ -119,7 +119,7 @@ impl StateThread {
         };
         match question {
             Question::OfTenant(tenant, asked) => {
-                let time = leader.time(Instant::now());
+                let time = queue::Timestamp(leader.wall_ms(Instant::now()));
                 if let Some(act) = questions::tenant::answer(&tenant, *asked, rows, leader, time) {
                     self.ask(act);
                 }
@@ -129,7 +129,7 @@ impl StateThread {
                 self.with_leader(group, |leader, cx| leader.act(id, &request, cx));
             }
             other => {
-                let time = leader.time(Instant::now());
+                let time = queue::Timestamp(leader.wall_ms(Instant::now()));
                 questions::answer(other, rows, leader, time);
             }
         }

@@ -2,10 +2,14 @@
 
 use std::ops::RangeInclusive;
 
-use events::{Event, Reason};
+use events::{Detail, Event, Reason};
 use history_service::History;
-use queue::{Command, Effect, LogEntry};
+use leader::ClockOffset;
+use queue::{Command, Effect, LogEntry, Timestamp};
 use replica::state::GroupState;
+
+/// A message is accepted within this time after its id is drawn, unless its upload is very slow.
+const ACCEPTED_WITHIN_MS: u64 = 60 * 60 * 1000;
 
 pub(super) struct EventBatch {
     shard: u32,
@@ -31,9 +35,18 @@ impl EventBatch {
         rows: &mut GroupState,
         index: u64,
         facts: &LogEntry,
+        offset: ClockOffset,
     ) -> Vec<Effect> {
         if self.keeps || (self.leads && has_unknown_recipient(&facts.command)) {
-            queue::apply_with_events(rows, self.shard, index, facts, &mut self.events)
+            let first = self.events.len();
+            let effects =
+                queue::apply_with_events(rows, self.shard, index, facts, &mut self.events);
+            if offset.0 != 0 {
+                for event in &mut self.events[first..] {
+                    convert_to_wall_time(event, offset);
+                }
+            }
+            effects
         } else {
             queue::apply(rows, index, facts)
         }
@@ -51,10 +64,57 @@ impl EventBatch {
     }
 }
 
+fn convert_to_wall_time(event: &mut Event, offset: ClockOffset) {
+    let wall = |ms| offset.to_wall(Timestamp(ms));
+    event.time_ms = wall(event.time_ms);
+    match &mut event.detail {
+        // Its time of acceptance comes from a delivery node, in wall time.
+        Detail::Feedback(_) => return,
+        Detail::Attempt(attempt) => attempt.retry_ms = wall(attempt.retry_ms),
+        _ => {}
+    }
+    // The offset may have been another when the message was accepted. Its id is in wall time.
+    let drawn_ms = event.message.timestamp_ms();
+    event.accepted_ms = wall(event.accepted_ms);
+    if event.accepted_ms.abs_diff(drawn_ms) > ACCEPTED_WITHIN_MS {
+        event.accepted_ms = drawn_ms.min(event.time_ms);
+    }
+}
+
 fn has_unknown_recipient(command: &Command) -> bool {
     let Command::Settle(items) = command else {
         return false;
     };
     let mut results = items.iter().flat_map(|item| &item.results);
     results.any(|result| result.reason == Some(Reason::UnknownRecipient))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_dated_in_wall_time() {
+        const T: u64 = 1_760_000_000_000;
+        const GAP: u64 = 30 * 86_400_000;
+        // One message from before a gap that did not count, and one from after it.
+        for (drawn_ms, accepted_ms) in [(T, T), (T + GAP, T + GAP + 5)] {
+            let mut event = Event {
+                message: mail::Ulid::from_parts(drawn_ms, 1),
+                time_ms: T + 100,
+                accepted_ms: T + 5,
+                detail: Detail::Attempt(events::Attempt {
+                    retry_ms: T + 900,
+                    ..Default::default()
+                }),
+                ..Event::default()
+            };
+            convert_to_wall_time(&mut event, ClockOffset(-(GAP as i64)));
+            assert_eq!(
+                (event.time_ms, event.accepted_ms),
+                (T + GAP + 100, accepted_ms)
+            );
+            assert!(matches!(event.detail, Detail::Attempt(it) if it.retry_ms == T + GAP + 900));
+        }
+    }
 }

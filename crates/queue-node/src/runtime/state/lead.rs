@@ -46,7 +46,7 @@ impl StateThread {
             seed: self.seed,
             tickets: self.tickets.clone(),
         };
-        let mut leader = Leader::elected(config, &mut shard.rows, own_ms, &others, now);
+        let mut leader = Leader::elected(config, own_ms, &others, now);
         let mut out = Out::default();
         if self.untold.is_none() && shard.rows.applied().1 == term {
             leader.begin(&mut LeaderContext {
@@ -78,7 +78,7 @@ impl StateThread {
 
     pub(super) fn run_leaders(&mut self) {
         let (now, wall, slept) = (Instant::now(), wall_ms(), slept_ms());
-        let mut outs = Vec::new();
+        let (mut outs, mut agreed_ms) = (Vec::new(), 0);
         for (group, shard) in &mut self.shards {
             let Some(leader) = &mut shard.leader else {
                 continue;
@@ -92,7 +92,6 @@ impl StateThread {
                 out: &mut out,
             };
             let environment = Environment {
-                wall_ms: wall,
                 slept_ms: slept,
                 members_know: self
                     .directory
@@ -102,9 +101,10 @@ impl StateThread {
             };
             leader.run(environment, &mut cx);
             outs.push((*group, out));
-            if now >= self.next_publish {
-                self.directory.set_cluster_time(leader.time(now).0);
+            if leader.is_clock_check_due(now) {
+                leader.check_clock(wall, &self.directory.walls(*group, now), now);
             }
+            agreed_ms = leader.wall_ms(now);
         }
         for (group, out) in outs {
             self.send(group, out);
@@ -116,6 +116,7 @@ impl StateThread {
         }
         if now >= self.next_publish {
             self.next_publish = now + PUBLISH_EVERY;
+            self.directory.set_cluster_time(agreed_ms);
             self.directory.publish();
         }
     }

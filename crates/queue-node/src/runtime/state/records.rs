@@ -5,12 +5,11 @@ use std::time::Instant;
 
 use proto::v1;
 use queue::{Effect, Rows};
-use replica::wire::log::record_to_wire;
 use tokio::sync::broadcast;
 
 use super::StateThread;
 use super::replies::Reply;
-use crate::event::{RecordsCall, RecordsChanged};
+use crate::event::{RecordClock, RecordsCall, RecordsChanged};
 
 /// Entries that a watcher may fall behind before its watch ends. It bounds the memory that a stalled one holds.
 const WATCH_LAG_MAX: usize = 256;
@@ -46,7 +45,10 @@ impl StateThread {
         let Some(leader) = shard.leader.as_mut().filter(|leader| leader.is_ready()) else {
             return;
         };
-        let time = leader.time(Instant::now());
+        let clock = RecordClock {
+            time: leader.time(Instant::now()),
+            offset: leader.clock_offset(),
+        };
         match call {
             RecordsCall::Write(batch, quota, reply) => {
                 if let Some(tenant) = batch.tenant_over_quota(&mut shard.rows, quota) {
@@ -62,7 +64,7 @@ impl StateThread {
             RecordsCall::Get(keys, reply) => {
                 let found = keys.into_iter().filter_map(|key| {
                     let record = shard.rows.records().get(&key)?;
-                    record.is_live(time).then(|| record_to_wire(key, &record))
+                    clock.present(key, &record)
                 });
                 let found = found.collect();
                 // A row that could not be read must not pass for an absent one.
@@ -75,7 +77,7 @@ impl StateThread {
                 let scan = self
                     .store
                     .scan_records(rows, &page.prefix, &page.after, limit);
-                let _ = reply.send((scan, rows.applied().0, time));
+                let _ = reply.send((scan, rows.applied().0, clock));
             }
             RecordsCall::Subscribe(reply) => {
                 let _ = reply.send(shard.record_feed.subscribe());

@@ -323,6 +323,15 @@ proptest! {
     }
 
     #[test]
+    fn the_clock_offset_changes_no_fact(offset in any::<i64>(), command in command()) {
+        let facts = LogEntry { time: Timestamp(1), command };
+        let context = encode_with_offset(&facts, offset);
+        prop_assert_eq!(brings_mail(&context), brings_mail(&encode(&facts)));
+        let decoded = decode_with_offset(&context, STATE_MACHINE_VERSION).unwrap();
+        prop_assert_eq!(decoded, (facts, offset));
+    }
+
+    #[test]
     fn damage_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let _ = decode(&bytes, STATE_MACHINE_VERSION);
         let _ = brings_mail(&bytes);

@@ -12,6 +12,7 @@ pub(super) fn entry(facts: &LogEntry) -> v1::LogEntry {
     v1::LogEntry {
         version: facts.command.since(),
         cluster_time_ms: facts.time.0,
+        clock_offset_ms: 0,
         command: Some(command(&facts.command)),
     }
 }
