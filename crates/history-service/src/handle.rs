@@ -65,6 +65,8 @@ pub struct History {
     /// Follows the settings only after the store has, because a store that is off drops what it is given.
     pub(crate) on: AtomicBool,
     pub(crate) start: Start,
+    /// The time that the replicas had reached when the node started, or 0.
+    pub(crate) last_ms: u64,
     /// For each shard, changes when it has new events.
     pub(crate) changes: Vec<watch::Sender<()>>,
     /// Another node waits to hand over its history, so backfill should not pause.
@@ -75,12 +77,14 @@ pub struct History {
 }
 
 impl History {
-    /// Opens the history in a data directory. `applied` has the last applied entry of each replica. Blocking.
+    /// Opens the history in a data directory. `applied` has the last applied entry of each replica,
+    /// and `last_ms` the latest time among them, or 0. Blocking.
     pub fn open(
         data: &Path,
         config: HistoryConfig,
         shards: u32,
         applied: &BTreeMap<u32, u64>,
+        last_ms: u64,
     ) -> Arc<History> {
         let directory = data.join("history");
         let store = Store::open(&directory).map(Arc::new).map_err(|error| {
@@ -106,6 +110,7 @@ impl History {
             hosted: Mutex::default(),
             config,
             start: Start::load(data, shards, applied),
+            last_ms,
             changes,
             offered: AtomicBool::new(false),
             searches: Arc::new(Semaphore::new(SEARCH_THREADS)),

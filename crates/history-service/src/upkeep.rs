@@ -1,7 +1,7 @@
 //! The history's background work.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use history::Statistics;
 use proto::{NodeTls, v1};
@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use crate::backfill::Backfill;
 use crate::budget::Disk;
+use crate::clock::RetentionClock;
 use crate::handle::History;
 use crate::handover::Handover;
 use crate::peers::Peers;
@@ -29,7 +30,14 @@ impl History {
         let peers = Peers { own, tls, topology };
         let budget = async {
             let mut statistics = Statistics::default();
+            let mut clock = RetentionClock::new(self.last_ms, Instant::now());
             loop {
+                if let Ok(store) = self.store() {
+                    let wall_ms = UNIX_EPOCH
+                        .elapsed()
+                        .map_or(0, |time| time.as_millis() as u64);
+                    store.set_retention_time(clock.time_ms(wall_ms, Instant::now()));
+                }
                 let octets = self.store().map_or(0, |store| store.statistics().octets);
                 statistics = self.fit(disk(octets), statistics);
                 if self.is_on() && self.start.is_unsaved() {

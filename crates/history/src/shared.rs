@@ -21,6 +21,8 @@ pub struct Shared {
     /// Only the store's thread changes them.
     pub shards: Mutex<BTreeMap<u32, Arc<Shard>>>,
     pub retention: Mutex<Retention>,
+    /// Retention goes by this time instead of the wall clock.
+    pub retention_time_ms: Mutex<Option<u64>>,
     pub listeners: Mutex<Vec<Listener>>,
     /// The counters, and in `octets` the size of the journal.
     pub counters: Mutex<Statistics>,
@@ -50,7 +52,8 @@ impl Shared {
     /// The full hour before which events have expired. Searches and reports skip them even while their segment exists.
     pub fn cutoff_ms(&self) -> u64 {
         let kept_ms = u64::from(lock(&self.retention).days) * DAY_MS;
-        now_ms().saturating_sub(kept_ms) / HOUR_MS * HOUR_MS
+        let time_ms = lock(&self.retention_time_ms).unwrap_or_else(now_ms);
+        time_ms.saturating_sub(kept_ms) / HOUR_MS * HOUR_MS
     }
 
     pub fn statistics(&self) -> Statistics {

@@ -80,6 +80,12 @@ impl Store {
         }
     }
 
+    /// Makes retention go by this time instead of the wall clock, which may jump. The caller keeps
+    /// it up to date.
+    pub fn set_retention_time(&self, time_ms: u64) {
+        *lock(&self.shared.retention_time_ms) = Some(time_ms);
+    }
+
     /// Says that the log continues after this entry, as it does after a snapshot. What is missing up to there becomes a gap
     /// without waiting for the next append.
     pub fn skip_to(&self, shard: u32, index: u64) {

@@ -4,6 +4,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::time::{Duration, Instant};
 
 mod accounts;
+// A static program ignores LD_PRELOAD.
+#[cfg(all(target_os = "linux", not(target_feature = "crt-static")))]
+#[path = "up/clock.rs"]
+mod clock;
 mod commands;
 mod configuration;
 mod history;

@@ -1,5 +1,6 @@
 //! What goes wrong, step by step.
 
+use queue::Rows;
 use replica::node::Input;
 
 use crate::churn::slot_of;
@@ -101,7 +102,8 @@ impl World {
             self.replicas[k].paused_until = until;
             self.note(|| format!("replica {} stands still until {until}", k + 1));
         }
-        if self.rng.chance(self.faults.all_walls_jump) {
+        // A shard without an entry has no earlier time by which to notice a jump.
+        if self.rng.chance(self.faults.all_walls_jump) && self.model.rows.shard().time.0 > 0 {
             let shift = [0, MONTH_MS, MONTH_MS, -MONTH_MS][self.one_of(4)];
             self.shift_walls(shift);
         }

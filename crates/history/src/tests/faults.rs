@@ -156,6 +156,24 @@ fn a_stalled_writer_blocks_no_append() {
 }
 
 #[test]
+fn retention_goes_by_the_given_time_and_past_events_from_the_future() {
+    let mut log = Log::new(6, 0, 9_000);
+    log.events[0].time_ms += 30 * DAY_MS;
+    let (_directory, store) = filled(&log, 1, log.last);
+    let kept = |time_ms, days| {
+        store.set_retention_time(time_ms);
+        let octets = u64::MAX;
+        store.set_retention(Retention { days, octets });
+        // The second sync waits for the deletion that follows the first.
+        assert!(store.sync(TIMEOUT) && store.sync(TIMEOUT));
+        store.statistics().events
+    };
+    let all = log.events.len() as u64;
+    assert_eq!(kept(now_ms() - 10 * DAY_MS, 1), all);
+    assert!(kept(now_ms() + 10 * DAY_MS, 2) < all);
+}
+
+#[test]
 fn retention_removes_the_oldest_events_and_tells_cursors() {
     let log = Log::new(6, 0, 9_000);
     for retention in [

@@ -42,6 +42,15 @@ fn mergeable(mut segments: &[Arc<Segment>], target: u64) -> Option<&[Arc<Segment
     }
 }
 
+/// A shard's first segment with events, and the time of its last event. If a wrong clock dated that
+/// after `future_ms`, a later segment's time is used; otherwise it would block all deletion.
+fn first_with_time(segments: &[Arc<Segment>], future_ms: u64) -> Option<(&Arc<Segment>, u64)> {
+    let mut filled = segments.iter().filter(|segment| segment.span.events > 0);
+    let first = filled.clone().next()?;
+    let dated = filled.find(|segment| segment.span.until_ms <= future_ms);
+    Some((first, dated.unwrap_or(first).span.until_ms))
+}
+
 impl Writer {
     pub(super) fn maintain(&mut self) {
         self.maintained = Instant::now();
@@ -60,6 +69,7 @@ impl Writer {
     /// Deletes the oldest segments until both limits hold.
     pub(super) fn expire(&mut self) {
         let cutoff_ms = self.shared.cutoff_ms();
+        let future_ms = now_ms() + HOUR_MS;
         let budget = self.retention.octets.saturating_sub(self.journal_limit());
         loop {
             let shards = self.shared.all();
@@ -68,21 +78,13 @@ impl Writer {
                 .flat_map(|shard| &shard.segments)
                 .map(|segment| segment.octets)
                 .sum();
-            let firsts = shards.iter().filter_map(|shard| {
-                shard
-                    .segments
-                    .iter()
-                    .find(|segment| segment.span.events > 0)
-            });
-            match firsts.min_by_key(|segment| segment.span.until_ms) {
-                Some(oldest) if octets > budget || oldest.span.until_ms < cutoff_ms => {
-                    self.raise_floor(
-                        oldest.shard,
-                        Floor {
-                            index: oldest.span.last,
-                            until_ms: oldest.span.until_ms,
-                        },
-                    );
+            let firsts = shards
+                .iter()
+                .filter_map(|shard| first_with_time(&shard.segments, future_ms));
+            match firsts.min_by_key(|(_, until_ms)| *until_ms) {
+                Some((oldest, until_ms)) if octets > budget || until_ms < cutoff_ms => {
+                    let index = oldest.span.last;
+                    self.raise_floor(oldest.shard, Floor { index, until_ms });
                 }
                 _ => return,
             }

@@ -89,6 +89,8 @@ fn line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
 /// A data directory and resources; the process that uses them comes and goes.
 pub struct Place {
     pub dir: tempfile::TempDir,
+    /// More environment variables for `up`.
+    pub env: Vec<(&'static str, PathBuf)>,
     smtp: u16,
     http: u16,
 }
@@ -105,7 +107,12 @@ impl Place {
         );
         std::fs::write(resources.join("domain.yaml"), domain).unwrap();
         let (smtp, http) = (free_port().unwrap(), free_port().unwrap());
-        Place { dir, smtp, http }
+        Place {
+            dir,
+            env: Vec::new(),
+            smtp,
+            http,
+        }
     }
 
     /// Where mail is accepted.
@@ -173,6 +180,7 @@ impl Place {
             .env("POSTROAD_RESOLVER", names::NAME_SERVER.to_string())
             .env("POSTROAD_LOG", "warn")
             .env("NO_COLOR", "1")
+            .envs(self.env.clone())
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use history_service::{Disk, History};
+use leader::ClockOffset;
+use queue::Rows;
 use tokio::task::JoinHandle;
 
 use super::Threads;
@@ -12,13 +14,19 @@ use crate::config::Config;
 use crate::event::LogEvent;
 
 /// Opens the history of the recovered replicas. Entries that are applied again bring back what it lost in a crash. Blocking.
-pub(super) fn open(config: &Config, state: &State) -> Arc<History> {
+pub(super) fn open(config: &Config, state: &mut State) -> Arc<History> {
     let applied: BTreeMap<u32, u64> = state
         .shards
         .iter()
         .map(|(group, rows)| (group - 1, rows.applied().0))
         .collect();
-    History::open(&config.dir, config.history.clone(), config.shards, &applied)
+    // Cluster time does not follow a jump forward. Where it leads the wall clock, that is earlier.
+    let times = state.shards.values_mut().map(|rows| {
+        let time = rows.shard().time;
+        ClockOffset::stored(rows).to_wall(time).min(time.0)
+    });
+    let (settings, last_ms) = (config.history.clone(), times.max().unwrap_or(0));
+    History::open(&config.dir, settings, config.shards, &applied, last_ms)
 }
 
 impl Threads {

@@ -105,8 +105,11 @@ impl Threads {
         }
         let (recover_config, incarnation) = (config.clone(), handshake.incarnation());
         let recovered = tokio::task::spawn_blocking(move || {
-            let recovered = recover::recover(&recover_config, incarnation)?;
-            Ok::<_, Error>((history::open(&recover_config, &recovered.state), recovered))
+            let mut recovered = recover::recover(&recover_config, incarnation)?;
+            Ok::<_, Error>((
+                history::open(&recover_config, &mut recovered.state),
+                recovered,
+            ))
         })
         .await;
         let (history, recovered) =

@@ -1,0 +1,71 @@
+//! The time by which events expire: the wall clock, except that a large jump forward counts only
+//! after a day. An administrator has that long to correct a wrong clock before events are deleted.
+
+use std::time::{Duration, Instant};
+
+/// A larger step forward is in doubt. The queue draws the line for its own expiries here too.
+const STEP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
+/// How long the node must run after such a step before the step counts.
+const DOUBT: Duration = Duration::from_secs(24 * 60 * 60);
+
+pub struct RetentionClock {
+    /// The last time that was trusted, and when that was; 0 if there is none.
+    trusted: (u64, Instant),
+    is_in_doubt: bool,
+}
+
+impl RetentionClock {
+    /// `last_ms`: the time that the node's replicas had reached, or 0.
+    pub fn new(last_ms: u64, now: Instant) -> Self {
+        Self {
+            trusted: (last_ms, now),
+            is_in_doubt: false,
+        }
+    }
+
+    pub fn time_ms(&mut self, wall_ms: u64, now: Instant) -> u64 {
+        let (trusted_ms, at) = self.trusted;
+        let elapsed = now.saturating_duration_since(at);
+        let expected_ms = trusted_ms + elapsed.as_millis() as u64;
+        if trusted_ms == 0 || wall_ms <= expected_ms + STEP_MAX_MS || elapsed >= DOUBT {
+            (self.trusted, self.is_in_doubt) = ((wall_ms, now), false);
+            return wall_ms;
+        }
+        if !std::mem::replace(&mut self.is_in_doubt, true) {
+            tracing::info!(
+                seconds = (wall_ms - expected_ms) / 1000,
+                "the system clock is far ahead of the queue's time; history retention follows it \
+                 in 24 hours"
+            );
+        }
+        expected_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const T: u64 = 1_760_000_000_000;
+    const HOUR_MS: u64 = 3_600_000;
+    const AHEAD: u64 = T + 720 * HOUR_MS;
+
+    #[test]
+    fn a_large_jump_counts_only_after_a_day() {
+        let start = Instant::now();
+        let mut clock = RetentionClock::new(T, start);
+        let mut read = |wall_ms, hours: u64| {
+            let elapsed_ms = hours * HOUR_MS;
+            clock.time_ms(
+                wall_ms + elapsed_ms,
+                start + Duration::from_millis(elapsed_ms),
+            ) - elapsed_ms
+        };
+        assert_eq!(read(AHEAD, 0), T, "a start with a wrong clock");
+        assert_eq!(read(T + HOUR_MS, 1), T + HOUR_MS, "corrected");
+        assert_eq!(read(AHEAD, 2), T + HOUR_MS, "a jump while it runs");
+        assert_eq!(read(AHEAD, 24), T + HOUR_MS);
+        assert_eq!(read(AHEAD, 25), AHEAD);
+        assert_eq!(RetentionClock::new(0, start).time_ms(T, start), T);
+    }
+}
