@@ -35,12 +35,25 @@ pub(crate) struct Intake {
 
 impl Intake {
     /// Takes a leased item in. It is in the hand already.
-    pub(crate) fn enqueue(self: &Arc<Self>, mut work: Work) {
+    pub(crate) fn enqueue(self: &Arc<Self>, work: Work) {
+        // A panic here must not end the caller, which keeps all leases alive.
+        let (item, screen) = (work.item, async { self.screen(work) });
+        self.outcomes.catch_panic(item, screen).now_or_never();
+    }
+
+    fn spawn(&self, item: lease::ItemId, task: impl Future<Output = ()> + Send + 'static) {
+        let outcomes = self.outcomes.clone();
+        self.lifecycle.spawn(async move {
+            outcomes.catch_panic(item, task).await;
+        });
+    }
+
+    fn screen(self: &Arc<Self>, mut work: Work) {
         let lookups = suppress::screen(&self.suppressions, &work);
         if lookups.is_empty() {
             return self.enqueue_checked(work);
         }
-        let intake = self.clone();
+        let (intake, item) = (self.clone(), work.item);
         let check = async move {
             // A node that leaves does not wait for the answer: `admit` hands the item back.
             let lookup = suppress::apply(&intake.suppressions, &mut work, lookups);
@@ -52,7 +65,7 @@ impl Intake {
                 intake.outcomes.finish(work, results, None);
             }
         };
-        self.lifecycle.spawn(check);
+        self.spawn(item, check);
     }
 
     /// Routes an item whose open recipients are not suppressed.
@@ -76,7 +89,7 @@ impl Intake {
         }
         // The header is in hand, or has to be fetched: the others do not wait for that.
         let is_here = !work.handout.body.is_empty();
-        let intake = self.clone();
+        let (intake, item) = (self.clone(), work.item);
         let find = async move {
             match sender::domain(&intake.queue, &work).await {
                 Ok(domain) => intake.enqueue_from(work, &destination, domain.as_deref()),
@@ -87,7 +100,7 @@ impl Intake {
         if is_here {
             let _ = find.now_or_never();
         } else {
-            self.lifecycle.spawn(find);
+            self.spawn(item, find);
         }
     }
 
@@ -112,7 +125,7 @@ impl Intake {
         let (Some(catalog), Some(address)) = (catalog, address) else {
             return Some(work);
         };
-        let intake = self.clone();
+        let (intake, item) = (self.clone(), work.item);
         let task = async move {
             let disposition = intake.returned.read(&catalog, &work, &address).await;
             match disposition {
@@ -132,7 +145,7 @@ impl Intake {
                 Err(text) => intake.outcomes.defer_untried(work, "4.3.0", &text),
             }
         };
-        self.lifecycle.spawn(task);
+        self.spawn(item, task);
         None
     }
 

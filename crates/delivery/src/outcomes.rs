@@ -1,10 +1,12 @@
 //! The driver of `lease::outcomes`: what is in hand, the journal, and the ways on which results leave.
 
 use std::ops::DerefMut;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use futures::FutureExt;
 use lease::outcomes::{self, Admission, Next, Stores};
-use lease::{FENCE, ItemId, LeasedItems, Stop};
+use lease::{FENCE, ItemId, LeasedItems, Stage, Stop};
 use proto::v1;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -95,6 +97,41 @@ impl Outcomes {
         self.finish(work, results, None);
     }
 
+    /// Runs a step of an item's attempt. If it panics, the item is deferred and `None` is returned.
+    pub(crate) fn catch_panic<T>(
+        &self,
+        item: ItemId,
+        step: impl Future<Output = T>,
+    ) -> impl Future<Output = Option<T>> {
+        let caught = AssertUnwindSafe(step).catch_unwind();
+        caught.map(move |result| result.inspect_err(|_| self.defer_after_panic(item)).ok())
+    }
+
+    fn defer_after_panic(&self, item: ItemId) {
+        tracing::error!(%item, "the attempt ended with a panic; the item is deferred");
+        let leased = self.leased();
+        let Some(held) = leased.get(item) else {
+            return;
+        };
+        let result = |recipient: &u32| v1::RecipientResult {
+            recipient: *recipient,
+            ..after_panic()
+        };
+        let deferral = v1::SettleRequest {
+            shard: held.shard,
+            item: Some(item.to_wire()),
+            results: crate::reason::complete(held.recipients.iter().map(result).collect()),
+            ..Default::default()
+        };
+        let stage = held.stage;
+        drop(leased);
+        self.ask(match stage {
+            Stage::Queued | Stage::Sending => outcomes::finish(&mut &*self, item, deferral),
+            Stage::PastDot => outcomes::end_in_doubt(&mut &*self, item),
+            Stage::Settling => None,
+        });
+    }
+
     /// Ends all attempts; the node leaves and has cut its connections.
     pub(crate) fn leave(&self) {
         let last = outcomes::leave(&mut &*self);
@@ -175,6 +212,12 @@ impl<M: Medium> outcomes::Journal for Journal<M> {
     }
 }
 
+/// The result of an attempt that panicked.
+pub(crate) fn after_panic() -> v1::RecipientResult {
+    // RFC 3463 X.3.0: other mail system status.
+    At::default().deferred("4.3.0", "internal error in the delivery node; see its log")
+}
+
 /// Counts the results of an attempt.
 fn count(results: &[v1::RecipientResult]) {
     let longest = results.iter().map(|result| result.total_ms).max();
@@ -201,5 +244,52 @@ fn count(results: &[v1::RecipientResult]) {
     }
     if ambiguous > 0 {
         metrics::counter!("postroad_ambiguous_recipients_total").increment(ambiguous);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Config;
+
+    #[tokio::test]
+    async fn a_panic_defers_its_item_and_keeps_the_doubt_after_a_final_dot() {
+        let directory = tempfile::tempdir().unwrap();
+        let configured = Arc::new(Configured {
+            config: Config::new("n", Default::default(), directory.path()),
+            catalog: tokio::sync::watch::channel(None).1,
+        });
+        let (journal, _) = Journal::open(directory.path()).unwrap();
+        let notices = Notices(mpsc::unbounded_channel().0);
+        let (settles, mut settled) = mpsc::unbounded_channel();
+        let node = Outcomes::new(journal, configured, Default::default(), notices, settles);
+        let handout = v1::Handout {
+            token: 7,
+            session: 1,
+            recipients: vec![Default::default()],
+            ..Default::default()
+        };
+        for (number, is_past_dot) in [(0, false), (1, true)] {
+            let message = mail::Ulid::nil();
+            let (item, now) = (ItemId { message, number }, crate::clock::now());
+            node.leased().open(0, 1, now);
+            node.leased().take(item, 0, 1, &handout);
+            if is_past_dot {
+                let if_lost = v1::SettleRequest {
+                    item: Some(item.to_wire()),
+                    results: vec![At::default().if_lost()],
+                    ..Default::default()
+                };
+                outcomes::pass_dot(&mut &node, item, if_lost, now).unwrap();
+            }
+            let step = async { panic!("a bug") };
+            assert_eq!(node.catch_panic::<()>(item, step).await, None);
+            let request = settled.try_recv().unwrap();
+            let result = &request.results[0];
+            assert_eq!(
+                (request.token, result.verdict(), result.ambiguous),
+                (7, v1::Verdict::Deferred, is_past_dot)
+            );
+        }
     }
 }

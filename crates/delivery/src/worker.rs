@@ -23,6 +23,7 @@ mod further;
 mod login;
 mod next;
 mod outcome;
+mod panics;
 mod parts;
 mod patience;
 mod prepare;
@@ -85,7 +86,7 @@ async fn run(parts: Arc<Parts>, next_hop: Arc<NextHopQueue>) {
         has_dialed: false,
         is_slowed: false,
     };
-    worker.visit().await;
+    worker.visit_catching_panics().await;
     if let Some((work, results)) = worker.carry.take() {
         worker.parts.outcomes.finish(work, results, None);
     }

@@ -62,7 +62,8 @@ pub struct LeasedItem {
     pub bytes: u64,
     /// Serial of the stream that handed it out, to which its credit goes back; 0: none.
     pub link: u64,
-    recipients: Vec<u32>,
+    /// The numbers of its open recipients.
+    pub recipients: Vec<u32>,
     /// Its results, when settling, hold a success: another attempt would be a duplicate.
     delivered: bool,
     /// The queue or a newer grant took it away: stop, unless past the dot.

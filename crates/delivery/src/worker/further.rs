@@ -24,13 +24,13 @@ impl Worker {
         work: Work,
         used: bool,
     ) -> Option<bool> {
-        let mut over = self.transact(connection, work, used).await;
+        let mut over = self.transact_catching_panics(connection, work, used).await;
         while let Some((work, results)) = self.rest.take() {
             if over.is_some() {
                 self.end_attempt(work, results, Some(&connection.hop));
                 break;
             }
-            over = self.transact(connection, work, true).await;
+            over = self.transact_catching_panics(connection, work, true).await;
         }
         over
     }
