@@ -18,6 +18,7 @@ use crate::outcomes::Outcomes;
 use crate::parking::Parking;
 use crate::reach::{self, Reached};
 use crate::returned::{Returned, feedback_address};
+use crate::suspects::{Suspect, Suspects};
 use crate::{sender, suppress};
 
 /// See the module.
@@ -27,6 +28,7 @@ pub(crate) struct Intake {
     pub(crate) queue: QueueClient,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) suppressions: Arc<Checker>,
+    pub(crate) suspects: Arc<Suspects>,
     pub(crate) returned: Arc<Returned>,
     pub(crate) declared: Arc<Declared>,
     pub(crate) parking: Arc<Parking>,
@@ -127,7 +129,8 @@ impl Intake {
         };
         let (intake, item) = (self.clone(), work.item);
         let task = async move {
-            let disposition = intake.returned.read(&catalog, &work, &address).await;
+            let reading = intake.returned.read(&catalog, &work, &address);
+            let disposition = intake.suspects.parse(Suspect::from(&work), reading).await;
             match disposition {
                 Ok(Disposition::Forward(sender)) => {
                     intake.forward_returned(&catalog, work, &sender)

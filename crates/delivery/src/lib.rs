@@ -64,6 +64,7 @@ mod signature;
 mod site;
 pub mod sts;
 mod suppress;
+mod suspects;
 mod tls;
 mod window;
 mod worker;
@@ -149,6 +150,10 @@ pub async fn run(
         state_machine: proto::client::STATE_MACHINE,
     };
     let mut leases = Leases::new(config.keepalive_every, lease::ITEMS_IN_HAND_MAX);
+    let (suspects, crashed_on) = suspects::Suspects::open(&config.data_dir, &hello.boot_id);
+    if let Some(message) = crashed_on {
+        leases.report_crash(message);
+    }
     let configured = Arc::new(Configured { config, catalog });
     let (lifecycle, over) = (Lifecycle::default(), CancellationToken::new());
     let inputs = node::Inputs {
@@ -160,6 +165,7 @@ pub async fn run(
         signatures: Arc::new(Signatures::new(keys)),
         logins: Arc::new(Logins::new(credentials)),
         journal,
+        suspects: suspects.clone(),
     };
     let node::Started {
         leasing,
@@ -176,6 +182,7 @@ pub async fn run(
     tracing::info!(name = configured.config.name, "delivering");
     let _over = over.drop_guard();
     shutdown.cancelled().await;
+    suspects.stop();
     ready.send_replace(false);
     leave(
         configured.settings().drain,

@@ -32,6 +32,7 @@ use crate::quota::Quotas;
 use crate::returned::Returned;
 use crate::site::Sites;
 use crate::sts::Policies;
+use crate::suspects::Suspects;
 use crate::tls::NextHopTls;
 use crate::{leases, pacer, settle, worker};
 
@@ -45,6 +46,7 @@ pub(crate) struct Inputs {
     pub(crate) signatures: Arc<Signatures>,
     pub(crate) logins: Arc<Logins>,
     pub(crate) journal: Journal,
+    pub(crate) suspects: Arc<Suspects>,
 }
 
 /// What the one task needs that is not started yet: the driver of the leases.
@@ -66,6 +68,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         signatures,
         logins,
         journal,
+        suspects,
     } = inputs;
     // Bounded by the items in hand: each has one request at a time.
     let (notices, noticed) = mpsc::unbounded_channel();
@@ -133,6 +136,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         queue: queue.clone(),
         outcomes: outcomes.clone(),
         suppressions: suppressions.clone(),
+        suspects: suspects.clone(),
         returned: returned.clone(),
         declared: declared.clone(),
         parking: parking.clone(),
@@ -179,6 +183,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         logins,
         queue: queue.clone(),
         quotas: Quotas::default(),
+        suspects,
         signatures: signatures.clone(),
         returned,
         outcomes: outcomes.clone(),

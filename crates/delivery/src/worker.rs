@@ -16,6 +16,7 @@ use crate::connection::{Connection, Event};
 use crate::next_hop::{NextHopQueue, Pass};
 use crate::resolve::{self, Found, RouteKey};
 use crate::route::{Hop, NoRoute};
+use crate::suspects::Suspect;
 
 mod chunking;
 mod dial;
@@ -363,13 +364,16 @@ impl Worker {
         let (work, mut pass) = self.with_pass(work).await?;
         let start = now();
         let (work, admitted) = self.admit(&connection.hop, work).await?;
+        let suspect = Suspect::from(&work);
+        let preparing = Box::pin(self.prepare(connection, &work));
+        let prepared = self.parts.suspects.parse(suspect, preparing).await;
         let prepare::Prepared {
             transaction,
             mut fields,
             mut body,
             mut sender,
             selectors,
-        } = match self.prepare(connection, &work).await {
+        } = match prepared {
             Ok(prepared) => prepared,
             Err(result) => {
                 self.give_back(&connection.hop, admitted, None);
@@ -378,6 +382,7 @@ impl Worker {
                 return None;
             }
         };
+        let _sending = self.parts.suspects.send(suspect);
         connection.answer(Answer::Send(Box::new(transaction)));
         pass.sent();
         let mut stopped: Option<Halt> = None;

@@ -237,6 +237,7 @@ impl Leader {
             cluster_time_ms: wall_ms,
             attempts: row.attempts,
             unreached: row.unreached,
+            lost_attempts: row.lost,
             backlog: counts.map_or(0, |counts| counts.waiting),
             recipients,
             body: body.unwrap_or_default(),

@@ -13,6 +13,7 @@ mod bodies;
 mod chunks;
 mod clock;
 mod context;
+mod crash;
 mod depth;
 mod gathered;
 mod given_up;

@@ -25,7 +25,7 @@ const SLOW_SCANNED: usize = 1_000;
 
 /// Items that one OpenSession names at most: twice what a delivery node holds over all shards, and in the log some
 /// 120 KiB of the 256 that a context may have.
-const HOLDING_MAX: usize = 4_000;
+pub(super) const HOLDING_MAX: usize = 4_000;
 
 /// Items whose deadlines one entry moves at most, for the same reason.
 const EXTENDS_PER_ENTRY_MAX: usize = 4_000;
@@ -84,7 +84,7 @@ impl Leader {
                 .collect()
         };
         let retry = self.lost_retry(cx.now);
-        let command = Command::OpenSession(OpenSession {
+        let mut command = OpenSession {
             node: stream.node.clone(),
             incarnation: stream.incarnation,
             sequence: open.sequence,
@@ -92,9 +92,13 @@ impl Leader {
             past_dot: ids(true),
             handed_back: ids(false),
             retry,
-        });
+        };
         // Before the former session ends, or its delivered items would be due again.
         self.flush_settles(cx);
+        if let Some(message) = proto::ulid(&open.crashed_on) {
+            self.hold_after_crash(message, &mut command, cx);
+        }
+        let command = Command::OpenSession(command);
         self.propose(command, Bytes::new(), Waiter::Open(id, open.sequence), cx);
     }
 

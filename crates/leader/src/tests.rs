@@ -21,6 +21,7 @@ use crate::{AppendKind, Outgoing, RequestId};
 
 mod behind;
 mod clock;
+mod crash;
 mod heads;
 mod hints;
 mod overdue;

@@ -116,6 +116,8 @@ pub struct Leases {
     recalled: HashMap<u32, Vec<(ItemId, v1::SettleRequest)>>,
     leaving: bool,
     lost: Lost,
+    /// The message that the previous process crashed on.
+    crashed_on: Option<mail::Ulid>,
 }
 
 impl Leases {
@@ -135,6 +137,7 @@ impl Leases {
             recalled: HashMap::new(),
             leaving: false,
             lost: Lost::default(),
+            crashed_on: None,
         }
     }
 
@@ -147,6 +150,11 @@ impl Leases {
     pub fn settled_first(&mut self, shard: u32) {
         let shard = self.shard(shard);
         shard.first = shard.first.saturating_sub(1);
+    }
+
+    /// Tells every shard, with its first lease session, which message crashed the previous process.
+    pub fn report_crash(&mut self, message: mail::Ulid) {
+        self.crashed_on = Some(message);
     }
 
     /// The journal knows an item past its dot; it is in the hand as such.

@@ -29,6 +29,8 @@ pub(super) struct Shard {
     pub(super) first: usize,
     /// Delivery nodes that share its work, as its leader last said; 0: it has not.
     pub(super) delivery_nodes: u32,
+    /// This process has had a lease session here.
+    pub(super) was_open: bool,
 }
 
 impl Leases {
@@ -72,10 +74,12 @@ impl Leases {
             (None, false) if leaving || waits || shard.first > 0 => {}
             (None, false) => {
                 self.last_open += 1;
+                let crashed_on = self.crashed_on.filter(|_| !shard.was_open);
                 let open = v1::OpenSession {
                     shard: id,
                     holding: leased.past_dot(id),
                     sequence: self.last_open,
+                    crashed_on: crashed_on.map(proto::ulid_bytes).unwrap_or_default(),
                 };
                 out.push(Effect::Send(address, Request::Open(open)));
                 (shard.link, shard.opening) = (Some(link.serial), Some((self.last_open, now)));

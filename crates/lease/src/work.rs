@@ -72,6 +72,7 @@ impl Leases {
             return;
         }
         shard.opening = None;
+        shard.was_open = true;
         shard.session = Some(opened.session);
         shard.delivery_nodes = opened.delivery_nodes;
         shard.last_keepalive = Some(asked);

@@ -10,6 +10,8 @@ mod accounts;
 mod clock;
 mod commands;
 mod configuration;
+#[path = "up/crashes.rs"]
+mod crashes;
 mod history;
 #[path = "up/looped.rs"]
 mod looped;

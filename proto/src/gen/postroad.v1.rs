@@ -1151,6 +1151,9 @@ pub struct OpenSession {
     /// rises with each OpenSession of a process; the answer names it, and the node takes only that of its last
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
+    /// id of the message that the node's previous process crashed on; empty: none is known
+    #[prost(bytes = "bytes", tag = "4")]
+    pub crashed_on: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldItem {
@@ -1337,6 +1340,9 @@ pub struct Handout {
     /// items of the destination that wait on this shard, if any of them is due; else 0
     #[prost(uint64, tag = "11")]
     pub backlog: u64,
+    /// consecutive leases of the item that ended without a result
+    #[prost(uint32, tag = "12")]
+    pub lost_attempts: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandoutMessage {

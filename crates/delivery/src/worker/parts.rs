@@ -19,6 +19,7 @@ use crate::outcomes::Outcomes;
 use crate::quota::Quotas;
 use crate::returned::Returned;
 use crate::site::Sites;
+use crate::suspects::Suspects;
 use crate::tls::NextHopTls;
 
 /// See the module.
@@ -38,6 +39,7 @@ pub(crate) struct Parts {
     // For sending a message.
     pub(crate) queue: QueueClient,
     pub(crate) quotas: Quotas,
+    pub(crate) suspects: Arc<Suspects>,
     pub(crate) signatures: Arc<Signatures>,
     pub(crate) returned: Arc<Returned>,
 

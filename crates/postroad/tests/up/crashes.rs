@@ -1,0 +1,74 @@
+//! A message during whose delivery `up` dies again and again is held, and only that one.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use crate::world::{Place, Sink};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Reports each recipient, and never answers it.
+fn stall(mut socket: &TcpStream, tell: &mpsc::Sender<String>) -> Option<()> {
+    socket.write_all(b"220 next.example\r\n").ok()?;
+    for line in BufReader::new(socket).lines().map_while(Result::ok) {
+        if line.starts_with("RCPT") {
+            tell.send(line).ok()?;
+        } else {
+            socket.write_all(b"250 ok\r\n").ok()?;
+        }
+    }
+    Some(())
+}
+
+#[test]
+fn a_message_that_keeps_crashing_up_is_held() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let place = Place::new(listener.local_addr().unwrap().port());
+    let (tell, recipients) = mpsc::channel();
+    std::thread::spawn(move || {
+        for socket in listener.incoming().map_while(Result::ok) {
+            let tell = tell.clone();
+            std::thread::spawn(move || stall(&socket, &tell));
+        }
+    });
+    // The other message is in flight at every crash: its host does not greet until the end.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = silent.local_addr().unwrap().port();
+    let other = format!(
+        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: other}}\n\
+         spec: {{domain: example.org, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}}}\n"
+    );
+    place.declare("other", &other);
+
+    let mut up = place.up(&[]);
+    let server = place.server();
+    for to in ["other@example.org", "crash@example.com"] {
+        let send = format!("send --server {server} --from a@elsewhere.example --to {to}");
+        let out = place.ask(&send.split(' ').collect::<Vec<_>>());
+        assert!(out.status.success(), "{out:?}");
+    }
+    let until = Instant::now() + PATIENCE;
+    let retry = ["queue", "retry", "--state", "waiting", "--yes"];
+    for _ in 0..3 {
+        // After the second crash both would wait for five minutes.
+        while recipients.recv_timeout(Duration::from_millis(300)).is_err() {
+            assert!(Instant::now() < until, "it is not tried: {}", place.log());
+            place.ask(&retry);
+        }
+        // The other message's shard may have ended the old lease later.
+        place.ask(&retry);
+        up.kill();
+        up = place.up(&[]);
+    }
+    while !crate::list(&place, &[])
+        .to_string()
+        .contains("crashed repeatedly")
+    {
+        assert!(Instant::now() < until, "nothing is held: {}", place.log());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Sink::on(silent).next();
+    assert!(recipients.try_recv().is_err(), "it was tried a fourth time");
+}
