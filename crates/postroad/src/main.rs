@@ -11,6 +11,7 @@
 //! telemetry.rs   logs, metrics, panics; health.rs serves them over HTTP
 //! threads.rs     how many threads run tasks
 //! exit_code.rs   what the program ends with; failure.rs when it does not end well
+//! input.rs       reads files and standard input up to a size limit
 //! out.rs         standard output, also where nobody reads it any more
 //! doctor.rs      checks what the DNS says of a domain and of the relay
 //! manuals.rs     shell completions and man pages
@@ -34,6 +35,7 @@ mod exit_code;
 mod failure;
 mod first_start;
 mod health;
+mod input;
 mod manuals;
 mod private;
 mod resource_dir;

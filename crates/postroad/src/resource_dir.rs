@@ -38,7 +38,7 @@ pub enum DirError {
         /// What the system said.
         source: io::Error,
     },
-    /// A file is no text.
+    /// A file is no text, or is too large.
     #[error("cannot read {path}: {fault}")]
     Text {
         /// Which.

@@ -114,7 +114,7 @@ pub use sink::{Sink, SinkSecrets};
 pub use table::{Documents, Key};
 pub use target::{Host, Target, TlsPolicy};
 pub use tenancy::Accepted;
-pub use text::text_of;
+pub use text::{file_bytes_max, text_of};
 pub use token_issuer::TokenIssuer;
 pub use validate::{DOMAIN_OCTETS_MAX, parse_domain, parse_label, parse_quantity, parse_resolver};
 pub use wildcard::{EVERY_DOMAIN, apex, parse_declared, wildcards_of};

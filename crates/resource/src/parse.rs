@@ -18,7 +18,7 @@ use crate::node::{Node, Value, is_same_word, letters};
 use crate::validate::parse_label;
 
 /// Octets of one file: far above what a person writes, far below what hurts a node.
-const FILE_OCTETS_MAX: usize = 16 << 20;
+pub(crate) const FILE_OCTETS_MAX: usize = 16 << 20;
 
 /// A resource with the place that it came from.
 #[derive(Debug)]

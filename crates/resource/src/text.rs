@@ -5,6 +5,18 @@ const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 /// DOS programs end a text with it.
 const END_OF_TEXT: char = '\u{1a}';
 
+/// The size limit in bytes of a file that starts with these four bytes. UTF-16 and UTF-32 need
+/// more bytes than UTF-8 for the same text.
+pub fn file_bytes_max(start: &[u8]) -> u64 {
+    let bytes_per_unit = match start {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => 4,
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => 2,
+        [1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, 1..=255, ..] => 2,
+        _ => 1,
+    };
+    crate::parse::FILE_OCTETS_MAX as u64 * bytes_per_unit
+}
+
 /// The text of a YAML file in UTF-8, UTF-16 or UTF-32 (YAML 1.2, section 5.2), with plain spaces and line ends.
 ///
 /// # Errors

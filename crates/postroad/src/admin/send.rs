@@ -17,11 +17,15 @@ use smtp::client::{
 use super::table::plain;
 use super::{now_ms, password, reach};
 use crate::failure::Failure;
+use crate::input::{self, ReadError};
 use crate::{role, settings};
 use stream::{Stream, Tls};
 
 /// One read from the socket.
 const READ_BYTES: usize = 4096;
+/// Bytes of a message on standard input: twice the most that an edge can be set to accept, so that
+/// its refusal can be tested.
+const MESSAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// Sends it and says what the server said.
 ///
@@ -148,11 +152,9 @@ fn default_message(settings: &settings::Send, host: &mail::Domain) -> Vec<u8> {
 }
 
 fn read_stdin() -> Result<Vec<u8>, Failure> {
-    let mut text = Vec::new();
-    io::stdin()
-        .read_to_end(&mut text)
-        .map_err(|error| Failure::Failed(format!("cannot read the message: {error}")))?;
-    Ok(text)
+    let file = input::stdin().map_err(ReadError::from);
+    file.and_then(|file| input::read(&file, MESSAGE_BYTES_MAX))
+        .map_err(|error| Failure::Failed(format!("cannot read the message: {error}")))
 }
 
 /// SMTP has CRLF line ends (RFC 5321 section 2.3.8); files here end their lines with LF.

@@ -1,7 +1,6 @@
 //! Reads the file of `postroad suppress import`, and tells the user what is wrong with it.
 
 use std::fs::File;
-use std::io::{self, Read};
 use std::path::Path;
 
 use suppression::Cause;
@@ -9,6 +8,7 @@ use suppression::file::{self, DateOrder, Options};
 
 use super::table::{plain, size};
 use crate::failure::Failure;
+use crate::input::{self, ReadError};
 use crate::settings::suppress::{DateOrderFlag, Import};
 
 /// Octets of a file, which is checked in memory before anything is written: a million rows with long notes.
@@ -20,14 +20,12 @@ const INVALID_SHOWN_MAX: usize = 20;
 pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::Import, Failure> {
     let name = flags.file.display();
     let fail = |text: String| Failure::Failed(format!("{name}: {}", plain(&text)));
-    let octets = read_octets(&flags.file)
-        .map_err(|error| fail(format!("the file cannot be read: {error}")))?;
-    if octets.len() as u64 > FILE_OCTETS_MAX {
-        return Err(fail(format!(
-            "the file is larger than {}; split it",
-            size(FILE_OCTETS_MAX)
-        )));
-    }
+    let octets = read_octets(&flags.file).map_err(|error| match error {
+        ReadError::Io(error) => fail(format!("the file cannot be read: {error}")),
+        ReadError::TooLarge(limit) => {
+            fail(format!("the file is larger than {}; split it", size(limit)))
+        }
+    })?;
     let options = Options {
         tenant,
         only_this_tenant: flags.target.tenant.is_some(),
@@ -60,13 +58,11 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
     Ok(found)
 }
 
-fn read_octets(path: &Path) -> io::Result<Vec<u8>> {
-    let source: Box<dyn Read> = if path == Path::new("-") {
-        Box::new(io::stdin())
+fn read_octets(path: &Path) -> Result<Vec<u8>, ReadError> {
+    let file = if path == Path::new("-") {
+        input::stdin()?
     } else {
-        Box::new(File::open(path)?)
+        File::open(path)?
     };
-    let mut octets = Vec::new();
-    source.take(FILE_OCTETS_MAX + 1).read_to_end(&mut octets)?;
-    Ok(octets)
+    input::read(&file, FILE_OCTETS_MAX)
 }

@@ -2,11 +2,13 @@
 
 use std::fs;
 use std::io::Read;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use keys::Stamp;
 
 use super::DirError;
+use crate::input::{self, ReadError};
 
 /// Endings of files that hold resources, in any letter case.
 const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
@@ -58,8 +60,20 @@ pub(super) struct Files {
 pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
     let mut files = Files::default();
     for (file, ..) in fingerprint(path)? {
-        let octets = fs::read(&file).map_err(|source| DirError::io(&file, source))?;
         let name = name_of(&file);
+        let octets = match read_file(&file) {
+            Ok(octets) => octets,
+            Err(ReadError::Io(source)) => return Err(DirError::io(&file, source)),
+            Err(error) if is_always_read(&file) || peek(&file).contains(GROUP) => {
+                let fault = format!("{error}; split it into several files");
+                return Err(DirError::Text { path: file, fault });
+            }
+            Err(error) => {
+                files.notes.push(format!("{name} is not read: {error}"));
+                files.others.push(name);
+                continue;
+            }
+        };
         let text = match resource::text_of(&octets) {
             Ok(text) => text,
             Err(_) if !is_always_read(&file) => {
@@ -79,6 +93,13 @@ pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
     }
     files.notes.extend(passed_by(path)?);
     Ok(files)
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
+    let file = fs::File::open(path)?;
+    let mut start = [0; 4];
+    let length = file.read_at(&mut start, 0)?;
+    input::read(&file, resource::file_bytes_max(&start[..length]))
 }
 
 pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {

@@ -287,3 +287,27 @@ fn of_the_operators_files_for_one_pool_the_newest_is_read() {
         assert_eq!(notes, [""; 0]);
     }
 }
+
+#[test]
+fn an_oversized_file_is_refused_by_its_size() {
+    let dir = tempfile::tempdir().unwrap();
+    // Sparse, and too large to be read into memory.
+    let read = |name: &str, start: &str| {
+        let path = dir.path().join(name);
+        fs::write(&path, start).unwrap();
+        let file = fs::File::options().write(true).open(&path).unwrap();
+        file.set_len(1 << 40).unwrap();
+        let files = read_files(dir.path());
+        fs::remove_file(path).unwrap();
+        files
+    };
+    for name in ["a.yaml", "a.json"] {
+        let error = read(name, &domain("one", "one.example")).unwrap_err();
+        let expected = format!("{name}: it is larger than 16 MiB; split it");
+        assert!(error.to_string().contains(&expected), "{error}");
+    }
+    let utf16 = read("a.yaml", "a\0p\0").unwrap_err();
+    assert!(utf16.to_string().contains("than 32 MiB"), "{utf16}");
+    let notes = read("dump.json", "{}").unwrap().notes;
+    assert_eq!(notes, ["dump.json is not read: it is larger than 16 MiB"]);
+}
