@@ -143,16 +143,12 @@ impl Compiled {
             smart_hosts: self.smart_hosts.as_slice().into(),
             ..Catalog::default()
         });
-        catalog.set_sink_secrets(|key| {
-            self.sinks
-                .iter()
-                .find(|sink| sink.key == *key)?
-                .secrets
-                .clone()
-        });
+        let sinks: BTreeMap<_, _> = self.sinks.iter().map(|sink| (&sink.key, sink)).collect();
+        catalog.set_sink_secrets(|key| sinks.get(key)?.secrets.clone());
+        let signed = catalog.dkim.iter_mut().map(|of| (of.domain.clone(), of));
+        let mut signed: HashMap<_, _> = signed.collect();
         for key in &self.keys {
-            let of = catalog.dkim.iter_mut().find(|of| *of.domain == *key.domain);
-            if let Some(of) = of {
+            if let Some(of) = signed.get_mut(key.domain.as_str()) {
                 of.keys.push((
                     key.selector.as_str().into(),
                     key.secret_name.as_str().into(),
@@ -187,7 +183,8 @@ pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, Invalid
         cluster: None,
         bounds_networks: false,
         signed: HashSet::new(),
-        senders: Vec::new(),
+        senders: HashMap::new(),
+        logins: HashMap::new(),
     };
     compiler.compile(&documents)
 }
@@ -201,8 +198,10 @@ struct Compiler<'a> {
     bounds_networks: bool,
     /// Tenants' domains that name keys of their own.
     signed: HashSet<(&'a str, String)>,
-    /// Tenants, and domains that accounts of theirs send from.
-    senders: Vec<(&'a str, String)>,
+    /// By tenant: the domains that accounts send from (true), and wildcards that cover one (false).
+    senders: HashMap<(&'a str, String), bool>,
+    /// The first namespace that logs in with each Secret.
+    logins: HashMap<String, String>,
 }
 
 impl<'a> Compiler<'a> {
@@ -378,13 +377,12 @@ impl<'a> Compiler<'a> {
             secret_name: auth.secret().to_owned(),
         });
         for file in files {
-            let mut known = self.compiled.credentials.iter();
-            let shared = known
-                .find(|one| one.secret_name == file.secret_name && one.namespace != file.namespace);
-            if let Some(other) = shared {
+            let first = self.logins.entry(file.secret_name.clone());
+            let first = first.or_insert_with(|| file.namespace.clone());
+            if *first != file.namespace {
                 let text = format!(
                     "namespace {} logs in with secrets/{} too, for files have no namespace; choose another name if this is another account",
-                    other.namespace, file.secret_name
+                    first, file.secret_name
                 );
                 self.compiled
                     .warnings

@@ -1,5 +1,6 @@
 //! Texts to documents: one YAML document, one resource.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use serde::Deserialize;
@@ -157,6 +158,8 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
                 continue;
             }
         };
+        // Searches the whole document, which may be a list of many wrong resources.
+        let lookalike = LazyCell::new(|| hint::lookalike(part.text, part.before));
         for node in listed(root) {
             if matches!(node.value, Value::Null) {
                 continue;
@@ -171,7 +174,7 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
                     resource,
                 }),
                 Err((field, mut text)) => {
-                    text.push_str(&hint::lookalike(part.text, part.before));
+                    text.push_str(&lookalike);
                     problems.push(place.problem(field, text));
                 }
             }
@@ -182,8 +185,11 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
 
 /// Whether a file declares anything, be it wrong: more than blanks, comments, markers and empty lists.
 pub fn declares_nothing(text: &str) -> bool {
-    let mut problems = Vec::new();
-    parse_file("", text, &mut problems).is_empty() && problems.is_empty()
+    let is_null = |node: &Node| matches!(node.value, Value::Null);
+    let is_empty = |part: &Part<'_>| {
+        Node::parse(part.text, part.before).is_ok_and(|root| listed(root).iter().all(is_null))
+    };
+    text.len() <= FILE_OCTETS_MAX && split(text).iter().all(is_empty)
 }
 
 /// The items of a `kind: List`, as kubectl writes several objects; else the document itself.

@@ -67,10 +67,11 @@ pub async fn put(
         .filter_map(|(one, needed)| needed.then_some(&one.document.key))
         .collect();
     let last = gone.change(declared, |key| needed.contains(key));
+    let deleted: BTreeSet<&String> = first.deletes.iter().collect();
     let deletes: Vec<String> = last
         .deletes
         .into_iter()
-        .filter(|key| !first.deletes.contains(key))
+        .filter(|key| !deleted.contains(key))
         .collect();
     if deletes.is_empty() {
         return Ok(revision);

@@ -10,7 +10,7 @@ use crate::account_claims::SenderDomains;
 use crate::addresses::Addresses;
 use crate::encode::{self, AccountSecret};
 use crate::parse::{Document, Place, Resource};
-use crate::wildcard::covers;
+use crate::wildcard::{EVERY_DOMAIN, wildcards_of};
 
 impl<'a> Compiler<'a> {
     pub(super) fn find_senders(&mut self, documents: &'a [Document]) {
@@ -20,19 +20,21 @@ impl<'a> Compiler<'a> {
                     .senders
                     .iter()
                     .filter_map(|text| Addresses::parse(text).ok());
-                let domains = senders.map(|sender| sender.domain().to_owned());
-                self.senders
-                    .extend(domains.map(|domain| (document.tenant.as_str(), domain)));
+                let tenant = document.tenant.as_str();
+                for sender in senders {
+                    for wildcard in covering(sender.domain()) {
+                        self.senders.entry((tenant, wildcard)).or_insert(false);
+                    }
+                    self.senders.insert((tenant, sender.domain().into()), true);
+                }
             }
         }
     }
 
     /// An account of the tenant sends from the domain, or from some of those that it stands for.
     pub(super) fn has_account(&self, tenant: &str, declared: &str) -> bool {
-        let mut senders = self.senders.iter();
-        senders.any(|(of, domain)| {
-            *of == tenant && (covers(declared, domain) || covers(domain, declared))
-        })
+        let find = |domain: String| self.senders.get(&(tenant, domain)).copied();
+        find(declared.into()).is_some() || covering(declared).any(|it| find(it) == Some(true))
     }
 
     /// After the domains, whose they are.
@@ -90,6 +92,11 @@ impl<'a> Compiler<'a> {
             }
         }
     }
+}
+
+/// The wildcards that cover a domain.
+fn covering(domain: &str) -> impl Iterator<Item = String> {
+    wildcards_of(domain).chain([EVERY_DOMAIN.to_owned()])
 }
 
 /// Clients that prove a password hash it as they are told before they say which one they have.

@@ -25,6 +25,7 @@ pub struct SinkFile {
 impl Compiler<'_> {
     pub(super) fn sinks(&mut self, documents: &[Document]) {
         let home = self.cluster.map_or(DEFAULT_NAMESPACE, |(home, _)| home);
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for document in documents {
             let Resource::EventSink(spec) = &document.resource else {
                 continue;
@@ -51,12 +52,9 @@ impl Compiler<'_> {
                     self.compiled.warnings.push(place.problem("", text));
                 }
             }
-            let earlier = self
-                .compiled
-                .sinks
-                .iter()
-                .filter(|sink| sink.key.namespace == *tenant)
-                .count();
+            let count = counts.entry(tenant).or_default();
+            let earlier = *count;
+            *count += 1;
             let compiled = self.faults(
                 place,
                 encode::event_sink(document.named(), spec, home, earlier),
