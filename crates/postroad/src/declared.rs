@@ -2,6 +2,7 @@
 //! what a node asks, and each revision is acknowledged once it is in effect.
 
 mod credentials;
+mod directory;
 mod keys;
 mod sinks;
 
@@ -21,12 +22,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
 use crate::resource_dir::Followed as Files;
+use crate::resource_dir::socket;
 use crate::secret_files::SECRETS;
 use crate::threads;
 use credentials::SealedCredentials;
 use keys::Keys;
 use sinks::SealedSinks;
 
+pub use directory::report as report_files;
 pub use keys::read_sealing_keys;
 
 /// What is declared, as it changes; `None`: nothing has come yet.
@@ -84,21 +87,15 @@ pub async fn of_files(
     role: proto::Role,
     stop: &CancellationToken,
 ) -> Followed {
-    let Files {
-        declared,
-        credentials,
-    } = files;
-    let mut stream = queue.config().watch();
-    // Whoever reads this is elsewhere.
+    let report = report_files(files.clone(), queue.clone(), role);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(report));
+    // `postroad account` waits for the nodes at which applications log in.
+    if role == proto::Role::Edge {
+        let server = socket::Server::bind(files.clone()).await;
+        tokio::spawn(stop.clone().run_until_cancelled_owned(server.run()));
+    }
+    let (declared, credentials) = (files.declared, files.credentials);
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.into());
-    let files = dir.display().to_string();
-    let decline = async move {
-        loop {
-            let revision = stream.next().await.revision;
-            stream.decline(revision, files.clone()).await;
-        }
-    };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(decline));
     let keys = match role {
         proto::Role::Delivery => {
             delivery::watch_keys(dir.join(SECRETS), declared.clone(), stop.clone()).await
@@ -195,10 +192,10 @@ impl Follower {
 
     /// Builds the catalog and opens what is sealed; returns the documents that cannot be used, with the reasons.
     fn publish(&mut self) -> BTreeMap<String, String> {
-        let base = self
-            .pool
-            .as_mut()
-            .and_then(|pool| pool.declared.borrow_and_update().clone());
+        let base = self.pool.as_mut().and_then(|pool| {
+            pool.status.mark_unchanged();
+            pool.declared.borrow().clone()
+        });
         let mut catalog = self.taken.documents.catalog(&base.unwrap_or_default());
         let mut rejected = self.taken.rejected();
         if let Some(sinks) = &mut self.sinks {
@@ -235,9 +232,12 @@ impl Follower {
         let rejected = rejected
             .into_iter()
             .map(|(key, text)| RejectedDocument { key, text });
-        self.stream
-            .acknowledge(self.taken.revision, rejected.collect())
-            .await;
+        let of_pool = self
+            .pool
+            .iter()
+            .flat_map(|pool| directory::rejections(pool, self.role));
+        let rejected = of_pool.chain(rejected).collect();
+        self.stream.acknowledge(self.taken.revision, rejected).await;
     }
 
     fn say(&mut self, rejected: &BTreeMap<String, String>) {
@@ -270,7 +270,7 @@ fn says_something(news: &ConfigNews) -> bool {
 /// Until a pool's resources change; without any, or when nobody tells any more: for ever.
 async fn changed(pool: &mut Option<Files>) {
     if let Some(pool) = pool
-        && pool.declared.changed().await.is_ok()
+        && pool.status.changed().await.is_ok()
     {
         return;
     }

@@ -12,7 +12,7 @@ pub const DONE: Code = (
 /// It was tried and did not work.
 pub const FAILED: Code = (
     1,
-    "The command failed, or `trace`, `why` or `queue show` does not find the message, or `doctor` finds a fault. A node could not start, or could not go on.",
+    "The command failed, or `trace`, `why` or `queue show` does not find the message, or `doctor` finds a fault, or a change is not in effect. A node could not start, or could not go on.",
     "Read the last line on standard error: it says what failed and what to do.",
 );
 /// As for errors that clap finds.

@@ -3,6 +3,7 @@
 //! so what cannot be meant keeps the previous configuration in use, and says so.
 
 mod files;
+pub mod socket;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,8 +12,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use delivery::{Credential, Credentials};
-use resource::{Catalog, Compiled, Invalid};
-use tokio::sync::watch;
+use resource::{Catalog, Compiled, DocumentKind, Invalid};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::secret_files::{self, Secrets};
@@ -135,6 +136,18 @@ impl Found {
         credentials
     }
 
+    fn status(&self) -> Status {
+        let keys = self.compiled.documents.iter().map(|one| &one.key);
+        let domains = keys.filter(|key| key.kind == DocumentKind::RelayDomain);
+        let (faults, accounts) = (self.secrets.faults.iter(), self.secrets.account_faults);
+        Status {
+            rejected: None,
+            edge_faults: faults.clone().take(accounts).cloned().collect(),
+            delivery_faults: faults.skip(accounts).cloned().collect(),
+            tenants: domains.map(|key| key.namespace.to_string()).collect(),
+        }
+    }
+
     /// Why this cannot be what a person wants who had `before`; `None`: it can.
     fn is_missing(&self, before: &Found) -> Option<String> {
         if let Some(name) = self.empty.intersection(&before.declaring).next() {
@@ -153,13 +166,44 @@ impl Found {
     }
 }
 
+/// The result of reading a directory, for administration commands.
+#[derive(Clone, Default)]
+pub struct Status {
+    /// Why the previous configuration is kept.
+    pub rejected: Option<String>,
+    /// Why Secrets of accounts cannot be used.
+    pub edge_faults: Vec<String>,
+    /// Why Secrets of smart hosts and webhooks cannot be used.
+    pub delivery_faults: Vec<String>,
+    /// The namespaces of the RelayDomains in use.
+    pub tenants: BTreeSet<String>,
+}
+
+/// A request to read the directory now. It is answered once the result is published.
+type Refresh = oneshot::Sender<()>;
+
 /// What a directory says, as it changes.
 #[derive(Clone)]
 pub struct Followed {
+    /// The directory's absolute path.
+    pub path: PathBuf,
+    /// Changes after each change of the channels below, and after each rejection.
+    pub status: watch::Receiver<Status>,
+    refresh: mpsc::Sender<Refresh>,
     /// What is declared; `None`: there are no resources yet.
     pub declared: watch::Receiver<Option<Arc<Catalog>>>,
     /// With what smart hosts are logged in to.
     pub credentials: watch::Receiver<Arc<Credentials>>,
+}
+
+impl Followed {
+    /// The status after all changes that were made before this call. `None`: the node is stopping.
+    async fn refreshed(&self) -> Option<Status> {
+        let (request, done) = oneshot::channel();
+        self.refresh.send(request).await.ok()?;
+        done.await.ok()?;
+        Some(self.status.borrow().clone())
+    }
 }
 
 /// Reads the directory and then follows it until `stop`. The first version must be good; a later one that is not, or from which what
@@ -178,18 +222,24 @@ pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Followe
     let first = first.unwrap_or_else(|error| Err(DirError::io(&path, io::Error::other(error))))?;
     let (tell, declared) = watch::channel(None);
     let (tell_credentials, credentials) = watch::channel(Arc::default());
+    let (tell_status, status) = watch::channel(Status::default());
+    let (refresh, requests) = mpsc::channel(1);
+    let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
     let mut watcher = Watcher {
         path,
         secrets,
         tell,
         tell_credentials,
+        tell_status,
         used: None,
         refused: None,
-        said: None,
     };
     watcher.take(first);
-    tokio::spawn(async move { stop.run_until_cancelled(watcher.follow()).await });
+    tokio::spawn(async move { stop.run_until_cancelled(watcher.follow(requests)).await });
     Ok(Followed {
+        path: absolute,
+        status,
+        refresh,
         declared,
         credentials,
     })
@@ -201,55 +251,65 @@ struct Watcher {
     secrets: Arc<Mutex<Secrets>>,
     tell: watch::Sender<Option<Arc<Catalog>>>,
     tell_credentials: watch::Sender<Arc<Credentials>>,
+    tell_status: watch::Sender<Status>,
     /// What is in use.
     used: Option<Found>,
     /// What was looked at last and cannot be used; the inner `None`: it cannot be read.
     refused: Option<Option<Seen>>,
-    /// The fault that was logged last.
-    said: Option<String>,
 }
 
 impl Watcher {
-    async fn follow(&mut self) {
+    async fn follow(&mut self, mut requests: mpsc::Receiver<Refresh>) {
         loop {
-            tokio::time::sleep(POLL).await;
-            let seen = self.ask(look).await.ok();
-            let same = self.used.as_ref().map(|used| &used.seen) == seen.as_ref();
-            let again = same
-                && self
-                    .used
-                    .as_ref()
-                    .is_some_and(|used| used.secrets.look_again);
-            let known = match &self.refused {
-                Some(refused) => *refused == seen,
-                None => same && !again,
+            let request = tokio::select! {
+                () = tokio::time::sleep(POLL) => None,
+                Some(request) = requests.recv() => Some(request),
             };
-            if known {
-                continue;
-            }
-            tokio::time::sleep(SETTLED).await;
-            if self.ask(look).await.ok() != seen {
-                continue;
-            }
-            let secrets = self.secrets.clone();
-            let found = self.ask(move |path| Found::read(path, &secrets)).await;
-            let after = self.ask(look).await.ok();
-            match found {
-                // It changed while it was read.
-                Ok(found) if after.as_ref() != Some(&found.seen) => {}
-                // What could not be read is still so.
-                Ok(found) if again && found.secrets.look_again => {}
-                Ok(found) => crate::threads::long(|| self.take(found)),
-                Err(error) => {
-                    // What could not be read is read again, and not only when it changes: the system may have been short of something.
-                    self.refused = match error {
-                        DirError::Io { .. } => Some(None),
-                        _ => Some(seen),
-                    };
-                    self.refuse(error.to_string());
-                }
+            while !self.update().await {}
+            if let Some(request) = request {
+                // The command may have given up.
+                let _ = request.send(());
             }
         }
+    }
+
+    /// Reads the directory if it changed. Returns false if it is still changing.
+    async fn update(&mut self) -> bool {
+        let seen = self.ask(look).await.ok();
+        let same = self.used.as_ref().map(|used| &used.seen) == seen.as_ref();
+        let again = same && (self.used.as_ref()).is_some_and(|used| used.secrets.look_again);
+        let known = match &self.refused {
+            Some(refused) => *refused == seen,
+            None => same && !again,
+        };
+        if known {
+            return true;
+        }
+        tokio::time::sleep(SETTLED).await;
+        if self.ask(look).await.ok() != seen {
+            return false;
+        }
+        let secrets = self.secrets.clone();
+        let found = self.ask(move |path| Found::read(path, &secrets)).await;
+        // It changed while it was read.
+        if self.ask(look).await.ok() != seen {
+            return false;
+        }
+        match found {
+            Ok(found) if seen.as_ref() != Some(&found.seen) => return false,
+            // What could not be read is still so.
+            Ok(found) if again && found.secrets.look_again && self.refused.is_none() => {}
+            Ok(found) => crate::threads::long(|| self.take(found)),
+            Err(error) => {
+                // What could not be read is read again, and not only when it changes: the system may have been short of something.
+                self.refused = match error {
+                    DirError::Io { .. } => Some(None),
+                    _ => Some(seen),
+                };
+                self.refuse(error.to_string());
+            }
+        }
+        true
     }
 
     /// Asks the file system, and says when it does not answer.
@@ -300,7 +360,7 @@ impl Watcher {
         // Before the resources that name them.
         self.tell_credentials.send_replace(Arc::new(credentials));
         let is_first = self.used.is_none();
-        (self.refused, self.said) = (None, None);
+        self.refused = None;
         // Waiting for the first resources is no state to stay in either.
         let waits = f64::from(u8::from(found.compiled.is_empty()));
         metrics::gauge!("postroad_config_unusable", "path" => path.to_string()).set(waits);
@@ -318,6 +378,7 @@ impl Watcher {
             let catalog = catalog.after(&before, now_ms());
             self.tell.send_replace(Some(Arc::new(catalog)));
         }
+        self.tell_status.send_replace(found.status());
         self.used = Some(found);
     }
 
@@ -338,7 +399,7 @@ impl Watcher {
     /// Goes on with what was declared before, and says so where a person looks: in the log once, in the metrics and in readiness
     /// for as long as it lasts.
     fn refuse(&mut self, fault: String) {
-        if self.said.as_ref() == Some(&fault) {
+        if self.tell_status.borrow().rejected.as_ref() == Some(&fault) {
             return;
         }
         tracing::error!(fault, "keeping the previous configuration");
@@ -349,7 +410,8 @@ impl Watcher {
             *catalog = outdated.map(Arc::new);
             catalog.is_some()
         });
-        self.said = Some(fault);
+        self.tell_status
+            .send_modify(|status| status.rejected = Some(fault));
     }
 }
 
@@ -369,12 +431,16 @@ pub fn compile_dir(path: &Path) -> Result<(Compiled, Vec<String>), DirError> {
     Ok((compile(path, files.texts)?, files.notes))
 }
 
-/// Names and texts of the files of a directory that hold resources.
+/// The name and the text of each file.
+pub type Texts = Vec<(String, String)>;
+
+/// The files of a directory that hold resources, and notes as from [`compile_dir`].
 ///
 /// # Errors
 /// One cannot be read.
-pub fn read_texts(path: &Path) -> Result<Vec<(String, String)>, DirError> {
-    Ok(read_files(path)?.texts)
+pub fn read_texts(path: &Path) -> Result<(Texts, Vec<String>), DirError> {
+    let files = read_files(path)?;
+    Ok((files.texts, files.notes))
 }
 
 /// Compiles texts as if they were the files of this directory.

@@ -11,12 +11,15 @@ use resource::{Catalog, ProcessName, ReportDomains};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::declared::{Declared, follow_queue};
+use crate::declared::{Declared, follow_queue, report_files};
+use crate::resource_dir::Followed;
 
 /// Where a queue node's retry times, and what else it is told, come from.
 pub enum RetryTimes {
-    /// A directory.
+    /// A directory whose state another role of this process reports to the queue.
     Files(Declared),
+    /// A directory that only this role reads.
+    OwnFiles(Followed),
     /// The queue itself, once this node belongs to it.
     Queue,
 }
@@ -49,7 +52,9 @@ impl RetryTimes {
     /// Fills in what is declared now; the rest comes by [`RetryTimes::follow`].
     pub fn begin(&self, process: Process, config: &mut queue_node::Config) -> Tell {
         let catalog = match self {
-            RetryTimes::Files(declared) => Some(declared.borrow().clone().unwrap_or_default()),
+            RetryTimes::Files(declared) | RetryTimes::OwnFiles(Followed { declared, .. }) => {
+                Some(declared.borrow().clone().unwrap_or_default())
+            }
             RetryTimes::Queue => None,
         };
         let history = watch::Sender::new(catalog.as_deref().map(history_settings));
@@ -79,6 +84,15 @@ impl RetryTimes {
     ) {
         let mut declared = match self {
             RetryTimes::Files(declared) => declared,
+            RetryTimes::OwnFiles(files) => {
+                let declared = files.declared.clone();
+                tokio::spawn(stop.run_until_cancelled_owned(async move {
+                    if ready.wait_for(|ready| *ready).await.is_ok() {
+                        report_files(files, QueueClient::new(config), proto::Role::Queue).await;
+                    }
+                }));
+                declared
+            }
             RetryTimes::Queue => {
                 if ready.wait_for(|ready| *ready).await.is_err() {
                     return;

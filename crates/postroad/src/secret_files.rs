@@ -217,6 +217,8 @@ pub struct Found {
     pub credentials: BTreeMap<(String, String), Login>,
     /// What cannot be used, for people.
     pub faults: Vec<String>,
+    /// How many of the first `faults` are about accounts.
+    pub account_faults: usize,
     /// Some of that may be over a moment later.
     pub look_again: bool,
 }
@@ -273,6 +275,7 @@ impl Secrets {
             }
             accounts.insert(key, (login, secret));
         }
+        found.account_faults = found.faults.len();
         for one in &compiled.credentials {
             let what = format!("login {} at a smart host", one.secret_name);
             if let Some(login) = self.login(&one.secret_name, &what, &mut found) {

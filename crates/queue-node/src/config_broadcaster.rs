@@ -3,7 +3,7 @@
 //! The state thread writes, the services read: both for a page at a time. It is open while this node leads the control group
 //! and has applied all that was committed before; who watches then hears of every change, and is sent on when it closes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use proto::{Role, v1};
@@ -216,6 +216,8 @@ impl ConfigBroadcaster {
     /// What is declared and who has it.
     pub fn status(&self, ask: &v1::ConfigStatusRequest) -> v1::ConfigStatusResponse {
         let nodes = self.nodes();
+        let of_files = nodes.values().flat_map(|node| &node.ack.tenants);
+        let mut tenants: BTreeSet<String> = of_files.cloned().collect();
         let nodes = nodes.iter().map(|((role, name), node)| v1::ConfigNode {
             role: (*role).to_owned(),
             name: name.clone(),
@@ -223,12 +225,17 @@ impl ConfigBroadcaster {
             rejected: node.ack.rejected.clone(),
             ca_hash: node.ack.ca_hash.clone(),
             files: node.ack.files.clone(),
+            feature_level: node.ack.feature_level,
         });
         let nodes = nodes.collect();
         self.read(|all| {
             let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
-            for held in all.documents().values() {
+            for (key, held) in all.documents() {
                 *counts.entry(&held.writer).or_default() += 1;
+                let domain = key.strip_prefix("RelayDomain/");
+                if let Some((tenant, _)) = domain.and_then(|rest| rest.split_once('/')) {
+                    tenants.insert(tenant.to_owned());
+                }
             }
             let writers = all.writers().iter().map(|(name, writer)| v1::ConfigWriter {
                 name: name.to_string(),
@@ -260,6 +267,7 @@ impl ConfigBroadcaster {
                 documents: documents.collect(),
                 more: rest.next().is_some(),
                 nodes,
+                tenants: tenants.into_iter().collect(),
             }
         })
     }

@@ -3833,10 +3833,17 @@ pub struct AckConfigRequest {
     /// it goes by this directory, and not by what is declared here
     #[prost(string, tag = "5")]
     pub files: ::prost::alloc::string::String,
+    /// 1: suppresses whole domains; older programs send 0
+    #[prost(uint32, tag = "6")]
+    pub feature_level: u32,
+    /// with `files`: the namespaces of its RelayDomains
+    #[prost(string, repeated, tag = "7")]
+    pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A document that a node cannot use; its former state stays in effect there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RejectedDocument {
+    /// or the absolute path of a directory that the node reads
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -3876,6 +3883,9 @@ pub struct ConfigStatusResponse {
     /// that watch now
     #[prost(message, repeated, tag = "6")]
     pub nodes: ::prost::alloc::vec::Vec<ConfigNode>,
+    /// with a RelayDomain here or in a node's `files`; older leaders send none
+    #[prost(string, repeated, tag = "7")]
+    pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigWriter {
@@ -3921,6 +3931,9 @@ pub struct ConfigNode {
     /// as in AckConfigRequest
     #[prost(string, tag = "6")]
     pub files: ::prost::alloc::string::String,
+    /// as in AckConfigRequest; older leaders send 0
+    #[prost(uint32, tag = "7")]
+    pub feature_level: u32,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use proto::QueueClient;
 use proto::client::{ConfigView, PutChange, PutError};
-use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode};
+use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, RejectedDocument};
 use resource::{Audience, Document};
 use serde_json::{Value, json};
 
@@ -65,7 +65,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
         }
     };
     let began = Instant::now();
-    let view = in_effect(&client, revision, Duration::from_secs(settings.wait)).await?;
+    let mut view = in_effect(&client, revision, Duration::from_secs(settings.wait)).await?;
     let took = began.elapsed();
     warn_of_files(&view);
     if settings.output == Output::Json {
@@ -78,6 +78,13 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     }
     if settings.wait == 0 {
         return Ok(());
+    }
+    // What is wrong with a node's own directory does not concern what was applied.
+    for node in &mut view.nodes {
+        for rejected in node.rejected.iter().filter(|one| is_directory(one)) {
+            eprintln!("postroad: warning: {}", rejection(node, rejected));
+        }
+        node.rejected.retain(|one| !is_directory(one));
     }
     judge(&view, revision)?;
     if settings.output == Output::Table {
@@ -134,15 +141,23 @@ fn judge(view: &ConfigView, revision: u64) -> Result<(), Failure> {
                 title(node)
             ));
         }
-        for rejected in &node.rejected {
-            let (key, text) = (plain(&rejected.key), plain(&rejected.text));
-            faults.push(format!("{} cannot use {key}: {text}", title(node)));
-        }
+        faults.extend(node.rejected.iter().map(|one| rejection(node, one)));
     }
     match faults.is_empty() {
         true => Ok(()),
         false => Err(Failure::Failed(faults.join("\n"))),
     }
+}
+
+/// Whether a node rejected a directory that it reads, rather than a document in the queue.
+fn is_directory(rejected: &RejectedDocument) -> bool {
+    rejected.key.starts_with('/')
+}
+
+/// One line that names the node, what it rejected, and why.
+pub(super) fn rejection(node: &ConfigNode, rejected: &RejectedDocument) -> String {
+    let (key, text) = (plain(&rejected.key), plain(&rejected.text));
+    format!("{} cannot use {key}: {text}", title(node))
 }
 
 /// Nodes that go by a directory of their own, and not by what is declared in the queue.
@@ -234,7 +249,8 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
 
 fn node_row(node: &ConfigNode, revision: u64) -> Vec<String> {
     let state = match (node.acknowledged, node.rejected.len()) {
-        _ if !node.files.is_empty() => format!("reads {} (-f)", plain(&node.files)),
+        (_, 0) if !follows(node) => format!("reads {} (-f)", plain(&node.files)),
+        _ if !follows(node) => format!("reads {} (-f); rejected", plain(&node.files)),
         (0, _) if revision > 0 => "nothing acknowledged yet".to_owned(),
         (old, _) if old < revision => "behind".to_owned(),
         (_, 0) => "has all".to_owned(),
@@ -273,7 +289,6 @@ mod tests {
     use resource::document::sha256;
 
     use super::*;
-    use proto::v1::RejectedDocument;
 
     #[test]
     fn who_is_behind_and_what_is_rejected_is_named() {

@@ -1,12 +1,13 @@
-//! `postroad status`: nodes, shards, leaders, disks.
+//! `postroad status`: nodes, shards, leaders, disks, and a rejected configuration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::v1::NodeStatus;
+use proto::v1::{ConfigNode, NodeStatus, RejectedDocument};
 use proto::{CallError, QueueClient};
 use serde_json::{Value, json};
 
+use super::config::rejection;
 use super::table::{plain, size, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
@@ -16,21 +17,62 @@ type Asked = (String, Result<NodeStatus, CallError>);
 
 /// A node of a new cluster hears of its leaders before it has their addresses, which the control group sends twice a second.
 const ADDRESSES_WAIT: Duration = Duration::from_secs(2);
+/// How long the control group's leader may take to list what nodes rejected.
+const CONFIG_WAIT: Duration = Duration::from_secs(3);
 
 /// Asks every node.
 ///
 /// # Errors
 /// Code 1 when a shard has no leader or a node stopped or did not answer, 3 when no node answered.
+/// A rejected configuration does not change the code, on which rolling upgrades rely.
 pub async fn run(settings: settings::Status) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let asked = ask(&client).await;
+    let nodes = config_nodes(&client, &asked).await;
+    let rejected: Vec<(&ConfigNode, &RejectedDocument)> = nodes
+        .iter()
+        .flat_map(|node| node.rejected.iter().map(move |one| (node, one)))
+        .collect();
     match settings.output {
-        Output::Json => print_json(&json!({
-            "nodes": asked.iter().map(node_json).collect::<Vec<_>>()
-        })),
-        Output::Table => print(&asked, settings.verbose),
+        Output::Json => {
+            let rejected = rejected.iter().map(|(node, one)| {
+                json!({ "role": node.role, "name": node.name, "key": one.key, "text": one.text })
+            });
+            print_json(&json!({
+                "nodes": asked.iter().map(node_json).collect::<Value>(),
+                "rejected": rejected.collect::<Value>(),
+            }));
+        }
+        Output::Table => {
+            print(&asked, !rejected.is_empty(), settings.verbose);
+            if !rejected.is_empty() {
+                println!("\nconfiguration rejected:");
+            }
+            for (node, one) in rejected {
+                println!("  {}", rejection(node, one));
+            }
+        }
     }
     judge(&asked)
+}
+
+/// What the nodes of all roles report about their configuration. Only the control group's leader
+/// knows it.
+async fn config_nodes(client: &QueueClient, asked: &[Asked]) -> Vec<ConfigNode> {
+    let answers = asked.iter().filter_map(|(_, status)| status.as_ref().ok());
+    let mut groups = answers.flat_map(|status| &status.groups);
+    if !groups.any(|one| one.group == queue::control::CONTROL_GROUP && one.role == "Leader") {
+        return Vec::new();
+    }
+    match tokio::time::timeout(CONFIG_WAIT, client.config().writers_and_nodes()).await {
+        Ok(Ok(view)) => view.nodes,
+        _ => {
+            eprintln!(
+                "postroad: warning: cannot tell whether a configuration is rejected; run `postroad config status`"
+            );
+            Vec::new()
+        }
+    }
 }
 
 async fn ask(client: &QueueClient) -> Vec<Asked> {
@@ -56,8 +98,8 @@ fn unasked_leaders(asked: &[Asked]) -> Vec<u64> {
         .collect()
 }
 
-fn print(asked: &[Asked], verbose: bool) {
-    let rows: Vec<Vec<String>> = asked.iter().map(row).collect();
+fn print(asked: &[Asked], is_rejected: bool, verbose: bool) {
+    let rows: Vec<Vec<String>> = asked.iter().map(|one| row(one, is_rejected)).collect();
     print!(
         "{}",
         table(
@@ -118,7 +160,7 @@ fn group_name(group: u32) -> String {
     }
 }
 
-fn row((address, status): &Asked) -> Vec<String> {
+fn row((address, status): &Asked, is_rejected: bool) -> Vec<String> {
     let status = match status {
         Ok(status) => status,
         Err(error) => {
@@ -131,6 +173,7 @@ fn row((address, status): &Asked) -> Vec<String> {
     let leads = status.groups.iter().filter(|g| g.role == "Leader").count();
     let disk = status.disk.clone().unwrap_or_default();
     let state = match (disk.stopped.as_str(), disk.full) {
+        ("", false) if is_rejected => "running; configuration rejected (see below)".into(),
         ("", false) => "ok".into(),
         ("", true) => "disk full".into(),
         (why, _) => format!("stopped: {}", plain(why)),

@@ -21,7 +21,7 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     let times = match &settings.files {
         Some(dir) => {
             let files = declared::watch_files(dir, &CancellationToken::new()).await?;
-            RetryTimes::Files(files.declared)
+            RetryTimes::OwnFiles(files)
         }
         None => RetryTimes::Queue,
     };

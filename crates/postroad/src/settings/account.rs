@@ -26,6 +26,14 @@ pub enum AccountCommand {
     Remove(AccountNamed),
 }
 
+/// The flag of the commands that change a directory.
+#[derive(Debug, Args)]
+pub struct AccountWait {
+    /// How long to wait until the nodes on this machine that read DIR use the change; 0: do not wait
+    #[arg(long = "wait", default_value_t = 10, value_name = "SECONDS")]
+    pub seconds: u64,
+}
+
 /// `postroad account add`.
 #[derive(Debug, Args)]
 pub struct AccountAdd {
@@ -44,6 +52,8 @@ pub struct AccountAdd {
     /// User name that the application logs in with [default: the names of account and namespace]
     #[arg(long, value_name = "TEXT")]
     pub username: Option<String>,
+    #[command(flatten)]
+    pub wait: AccountWait,
     /// Take the password from standard input, where one exists that cannot be changed
     #[arg(long)]
     pub password_stdin: bool,
@@ -107,6 +117,8 @@ pub struct AccountNamed {
     /// Its namespace
     #[arg(short, long, default_value = "default", value_name = "NAME", value_parser = label)]
     pub namespace: String,
+    #[command(flatten)]
+    pub wait: AccountWait,
 }
 
 /// With what `postroad send` logs in.

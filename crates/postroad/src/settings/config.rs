@@ -61,7 +61,7 @@ pub struct Get {
 /// What may be asked about the configuration.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Show what each writer declared, and which nodes have it
+    /// Show what each writer declared, which nodes have it, and what they rejected
     Status(ConfigStatus),
 }
 

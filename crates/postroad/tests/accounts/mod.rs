@@ -1,5 +1,8 @@
 //! `postroad account` as a person uses it, and accounts that are declared in the queue.
 
+#[cfg(target_os = "linux")]
+mod effect;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
@@ -86,7 +89,8 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
         "spec:\n  # The old shop.\n  limits: {messagesPerHour: 100}\n",
     );
     fs::write(files.dir.join("account-web.yaml"), &own).unwrap();
-    files.done(&["account", "suspend", "web"]);
+    let told = files.done(&["account", "suspend", "web"]);
+    assert!(told.contains("applies at the next start"), "{told}");
     assert!(files.done(&["account", "list"]).contains("suspended"));
     files.done(&["account", "resume", "web"]);
     assert_eq!(files.read("account-web.yaml"), own);
@@ -220,4 +224,24 @@ fn applied_pools_bring_their_listener_and_their_smart_host() {
     assert!(sent.status.success(), "{}", said(&sent));
     assert!(String::from_utf8_lossy(&provider.next()).contains("with ESMTPSA"));
     assert!(up.stop().success());
+}
+
+#[test]
+fn simultaneous_changes_of_one_file_are_all_kept() {
+    let place = Place::new(9);
+    let files = Files::new(&place);
+    files.done(&["account", "add", "web", "--sender", "shop.example"]);
+    let names: Vec<String> = (0..8).map(|n| format!("app{n}")).collect();
+    let one = files.read("account-web.yaml");
+    let all: Vec<String> = names
+        .iter()
+        .map(|name| one.replace("\"web\"", name))
+        .collect();
+    fs::write(files.dir.join("all.yaml"), all.join("---\n")).unwrap();
+    std::thread::scope(|scope| {
+        for name in &names {
+            scope.spawn(|| files.done(&["account", "suspend", name]));
+        }
+    });
+    assert_eq!(files.read("all.yaml").matches("Suspended").count(), 8);
 }

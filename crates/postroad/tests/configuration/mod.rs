@@ -117,3 +117,61 @@ fn apply_and_get_say_what_is_so() {
     assert!(!said(&place.ask(&["get"])).contains("RelayDomain/default/d"));
     assert!(up.stop().success());
 }
+
+/// Repeats `config status` until it ends with this code and prints `text`; returns its output.
+fn until_config_status_is(place: &Place, code: i32, text: &str) -> String {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        let output = place.ask(&["config", "status"]);
+        let shown = said(&output);
+        let lists_both_nodes = shown.matches("(-f)").count() == 2;
+        if output.status.code() == Some(code) && lists_both_nodes && shown.contains(text) {
+            return shown;
+        }
+        assert!(Instant::now() < until, "{shown}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn both_status_commands_show_a_rejected_directory() {
+    let place = Place::new(9);
+    let _up = place.up(&[]);
+    until_config_status_is(&place, 0, "");
+    place.declare("broken", "kind: [");
+    let cause = "broken.yaml, line 1";
+    let shown = until_config_status_is(&place, 1, cause);
+    assert!(shown.contains("(-f); rejected"), "{shown}");
+    let status = place.ask(&["status"]);
+    let shown = said(&status);
+    assert!(status.status.success(), "{shown}");
+    assert!(shown.contains(cause) && !shown.contains(" ok\n"), "{shown}");
+    let json = place.ask(&["status", "-o", "json"]).stdout;
+    let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
+    assert!(
+        json["rejected"][0]["text"]
+            .as_str()
+            .unwrap()
+            .contains(cause)
+    );
+
+    // `apply` is not about that directory.
+    let other = Place::new(9);
+    let applied = place.ask(&["apply", "-f", other.resources().to_str().unwrap()]);
+    assert!(applied.status.success(), "{}", said(&applied));
+
+    std::fs::remove_file(place.resources().join("broken.yaml")).unwrap();
+    until_config_status_is(&place, 0, "");
+    assert!(said(&place.ask(&["status"])).ends_with(" ok\n"));
+}
+
+#[test]
+fn a_missing_secret_is_reported_by_the_role_that_needs_it() {
+    let place = Place::new(9);
+    let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
+                spec: {egress: {smartHost: {host: smtp.example, auth: {secretName: provider}}}}\n";
+    place.declare("pool", pool);
+    let _up = place.up(&[]);
+    let shown = until_config_status_is(&place, 1, "delivery node up cannot use");
+    assert!(!shown.contains("edge node up cannot use"), "{shown}");
+}

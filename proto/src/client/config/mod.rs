@@ -16,6 +16,11 @@ use crate::v1::{ConfigListed, ConfigNode, ConfigStatusRequest, ConfigWriter};
 pub use put::{PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutChange, PutError};
 pub use watch::{ConfigNews, ConfigStream};
 
+/// The feature level from which delivery nodes suppress whole domains.
+pub const DOMAIN_SUPPRESSION_SINCE: u32 = 1;
+/// The feature level that this program reports. Raise it for a setting that older nodes would
+/// ignore without an error, so that commands can detect them.
+const FEATURE_LEVEL: u32 = DOMAIN_SUPPRESSION_SINCE;
 /// Documents that are asked for at once.
 const PAGE_DOCUMENTS: u32 = 1_000;
 
@@ -36,6 +41,8 @@ pub struct ConfigView {
     pub documents: Vec<ConfigListed>,
     /// Nodes that watch now.
     pub nodes: Vec<ConfigNode>,
+    /// The tenants that have a RelayDomain, sorted. An older leader reports none.
+    pub tenants: Vec<String>,
 }
 
 impl ConfigView {
@@ -93,6 +100,7 @@ impl ConfigClient {
             writers: page.writers,
             documents: page.documents,
             nodes: page.nodes,
+            tenants: page.tenants,
         };
         Ok((view, page.more))
     }

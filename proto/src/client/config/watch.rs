@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
-use super::stub;
+use super::{FEATURE_LEVEL, stub};
 use crate::client::route::Channel;
 use crate::client::{CALL_TIMEOUT, QueueClient, explain};
 use crate::outage::Outage;
@@ -122,10 +122,19 @@ impl ConfigStream {
     }
 
     /// Says that this node goes by a directory, and not by what is declared in the queue.
-    pub async fn decline(&mut self, revision: u64, files: String) {
+    /// `rejected` and `tenants` describe that directory.
+    pub async fn decline(
+        &mut self,
+        revision: u64,
+        files: String,
+        rejected: Vec<RejectedDocument>,
+        tenants: Vec<String>,
+    ) {
         let ack = AckConfigRequest {
             revision,
             files,
+            rejected,
+            tenants,
             ..AckConfigRequest::default()
         };
         self.say(ack).await;
@@ -135,6 +144,7 @@ impl ConfigStream {
         self.ack = Some(AckConfigRequest {
             name: self.client.inner.nodes.config.name.clone(),
             ca_hash: self.client.config().ca_hash(),
+            feature_level: FEATURE_LEVEL,
             ..ack
         });
         self.told = false;

@@ -1,10 +1,11 @@
 //! The directory of resources that declares accounts. Nothing is written that nodes could not use, and a change is written only when the
 //! result says what it should and all else says what it said.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use prost::Message;
 use resource::document::AccountBody;
@@ -19,6 +20,9 @@ use crate::secret_files::Secrets;
 const BETWEEN: &str = "---";
 /// Who may read the directory may read what is written into it.
 const FILE_MODE: u32 = 0o666;
+/// How long a command waits for others that change the same directory; each needs under a second.
+const LOCK_WAIT: Duration = Duration::from_secs(60);
+const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A directory that was read.
 pub struct Directory {
@@ -26,21 +30,48 @@ pub struct Directory {
     /// Name and text of each file.
     texts: Vec<(String, String)>,
     compiled: Compiled,
+    _lock: Option<File>,
 }
 
 impl Directory {
     /// # Errors
     /// It cannot be read, or nodes cannot use it.
     pub fn read(path: &Path) -> Result<Directory, Failure> {
-        let texts = resource_dir::read_texts(path).map_err(Failure::failed)?;
+        let (texts, notes) = resource_dir::read_texts(path).map_err(Failure::failed)?;
         let (compiled, faults) = compile(path, texts.clone())?;
-        for fault in faults {
+        for fault in notes.into_iter().chain(faults) {
             eprintln!("postroad: warning: {fault}");
         }
         Ok(Directory {
             path: path.into(),
             texts,
             compiled,
+            _lock: None,
+        })
+    }
+
+    /// Reads it for a change. Other commands wait until this is dropped; otherwise one of two
+    /// changes to the same file would be lost.
+    ///
+    /// # Errors
+    /// As for [`Directory::read`], or another process keeps it locked.
+    pub fn lock(path: &Path) -> Result<Directory, Failure> {
+        // Reading reports a directory that cannot be opened. Some file systems have no locks.
+        let lock = File::open(path).ok().filter(|_| path.is_dir());
+        let until = Instant::now() + LOCK_WAIT;
+        while let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock) {
+            if Instant::now() >= until {
+                return Err(Failure::Failed(format!(
+                    "nothing was changed: another process has locked {} for {} s; try again when it has ended",
+                    path.display(),
+                    LOCK_WAIT.as_secs()
+                )));
+            }
+            std::thread::sleep(LOCK_RETRY_PAUSE);
+        }
+        Ok(Directory {
+            _lock: lock,
+            ..Directory::read(path)?
         })
     }
 

@@ -4,9 +4,11 @@
 //! shown.rs      what an application is told
 //! text.rs       an account as a text, and changes of it
 //! directory.rs  the files, read and written
+//! effect.rs     whether running nodes use a change
 //! ```
 
 mod directory;
+mod effect;
 mod shown;
 mod text;
 
@@ -25,6 +27,7 @@ use crate::settings::{
     AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output,
 };
 use directory::Directory;
+use effect::Effect;
 use shown::Shown;
 use text::NewAccount;
 
@@ -34,15 +37,15 @@ const DEFAULT_NAMESPACE: &str = "default";
 /// Makes or changes an account.
 ///
 /// # Errors
-/// Code 1 when it cannot be done, 2 when it makes no sense.
-pub fn run(command: AccountCommand) -> Result<(), Failure> {
+/// Code 1 when it cannot be done or a running node does not use it, 2 when it makes no sense.
+pub async fn run(command: AccountCommand) -> Result<(), Failure> {
     match command {
-        AccountCommand::Add(settings) => add(&settings),
-        AccountCommand::Password(settings) => change_password(&settings),
+        AccountCommand::Add(settings) => add(&settings).await,
+        AccountCommand::Password(settings) => change_password(&settings).await,
         AccountCommand::List(settings) => list(&settings),
-        AccountCommand::Suspend(account) => set_state(&account, true),
-        AccountCommand::Resume(account) => set_state(&account, false),
-        AccountCommand::Remove(account) => remove(&account),
+        AccountCommand::Suspend(account) => set_state(&account, true).await,
+        AccountCommand::Resume(account) => set_state(&account, false).await,
+        AccountCommand::Remove(account) => remove(&account).await,
     }
 }
 
@@ -58,7 +61,7 @@ fn new_password(is_typed: bool) -> Result<(Secret, bool), Failure> {
     }
 }
 
-fn add(settings: &AccountAdd) -> Result<(), Failure> {
+async fn add(settings: &AccountAdd) -> Result<(), Failure> {
     let (namespace, name) = (&settings.namespace, &settings.name);
     let (password, is_new) = new_password(settings.password_stdin)?;
     let verifier = Verifier::of_password(password.expose(), rand::random()).to_string();
@@ -91,7 +94,7 @@ fn add(settings: &AccountAdd) -> Result<(), Failure> {
         }
         return Ok(());
     };
-    let directory = Directory::read(dir)?;
+    let directory = Directory::lock(dir)?;
     if directory.account(&key(namespace, name)).is_ok() {
         return Err(Failure::Failed(format!(
             "account {name} of namespace {namespace} exists already; `postroad account password` gives it a further password"
@@ -103,8 +106,10 @@ fn add(settings: &AccountAdd) -> Result<(), Failure> {
         other => format!("account-{name}.{other}.yaml"),
     };
     let file = directory.add(&file, &account.yaml())?;
-    tell(settings.output, dir, &file, name, &shown);
-    Ok(())
+    drop(directory);
+    let effect = Effect::wait(dir, settings.wait.seconds).await;
+    tell(settings.output, &effect, &file, name, &shown);
+    effect.into_result()
 }
 
 /// What nodes would refuse is refused here: nobody sees it before the resource is used.
@@ -128,26 +133,31 @@ fn see_that_it_is_good(settings: &AccountAdd, verifier: &str) -> Result<(), Fail
     })
 }
 
-/// Where it was written, when it counts, and what the application needs.
-fn tell(output: Output, dir: &Path, file: &Path, name: &str, shown: &Shown<'_>) {
-    let (dir, file) = (dir.display(), file.display());
+/// Where it was written, when it counts, and what the application needs. The password is printed
+/// even if the change is not in effect, because nothing else has it.
+fn tell(output: Output, effect: &Effect<'_>, file: &Path, name: &str, shown: &Shown<'_>) {
+    let file = file.display();
     match output {
         Output::Json => {
             let mut all = shown.json();
             all["file"] = file.to_string().into();
+            all["in_effect"] = effect.is_confirmed().into();
             print_json(&all);
         }
-        Output::Table => println!(
-            "{file}: account {name} is in effect within seconds where a node reads this directory (-f); else `postroad apply -f {dir}`\n\n{}",
-            shown.lines().trim_end()
-        ),
+        Output::Table => {
+            let account = format!("{file}: account {name} is");
+            effect.print(&format!("{account} in effect"), &format!("{account} saved"));
+            println!("\n{}", shown.lines().trim_end());
+        }
     }
 }
 
-fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
+async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     let account = &settings.account;
     let (dir, name) = (&account.files, &account.name);
-    let directory = Directory::read(dir)?;
+    // Before the lock: a person may be slow to type it.
+    let (password, is_new) = new_password(settings.password_stdin)?;
+    let directory = Directory::lock(dir)?;
     let key = key(&account.namespace, name);
     if let Some(secret) = directory.secret_of(&key) {
         let dir = dir.join(crate::secret_files::SECRETS).join(secret);
@@ -159,19 +169,18 @@ fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     }
     let before = directory.account(&key)?;
     if settings.drop_previous {
-        return drop_previous(&directory, &key, &before, settings.output);
+        return drop_previous(directory, &key, &before, settings).await;
     }
-    let drop = format!(
+    let withdraw = format!(
         "postroad account password {name} --namespace {} -f {} --drop-previous",
         account.namespace,
         dir.display()
     );
     if before.verifiers.len() > 1 {
         return Err(Failure::Failed(format!(
-            "account {name} has two passwords already, and applications may still use the older one; withdraw it first: {drop}"
+            "account {name} has two passwords already, and applications may still use the older one; withdraw it first: {withdraw}"
         )));
     }
-    let (password, is_new) = new_password(settings.password_stdin)?;
     let newest: Option<Verifier> = before.verifiers.first().and_then(|one| one.parse().ok());
     // Clients that prove a password can have either only where both are hashed alike.
     let salt = newest.and_then(|one| one.salt());
@@ -181,26 +190,28 @@ fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     wanted.verifiers.insert(0, verifier.clone());
     let change = |text: &str| text::with_verifier(text, &before.verifiers, &verifier);
     let file = directory.change(&key, &change, Some(&wanted))?;
+    drop(directory);
+    let effect = Effect::wait(dir, account.wait.seconds).await;
     let shown = Shown {
         server: &settings.server,
         username: &before.username,
         password: is_new.then_some(&password),
         senders: &before.senders,
     };
-    tell(settings.output, dir, &file, name, &shown);
+    tell(settings.output, &effect, &file, name, &shown);
     if settings.output == Output::Table {
         println!(
-            "The previous password still works. When all applications have the new one: {drop}"
+            "The previous password still works. When all applications have the new one: {withdraw}"
         );
     }
-    Ok(())
+    effect.into_result()
 }
 
-fn drop_previous(
-    directory: &Directory,
+async fn drop_previous(
+    directory: Directory,
     key: &DocumentKey,
     before: &AccountBody,
-    output: Output,
+    settings: &AccountPassword,
 ) -> Result<(), Failure> {
     let dropped = before.verifiers.get(1);
     if let Some(former) = dropped {
@@ -209,12 +220,24 @@ fn drop_previous(
         let change = |text: &str| text::without_verifier(text, former);
         directory.change(key, &change, Some(&wanted))?;
     }
-    match (output, dropped) {
-        (Output::Json, _) => print_json(&json!({ "dropped": dropped.is_some() })),
-        (_, Some(_)) => println!("account {}: only the newest password counts", key.name),
-        (_, None) => println!("account {} has one password, which stays", key.name),
+    drop(directory);
+    let account = &settings.account;
+    let effect = Effect::wait(&account.files, account.wait.seconds).await;
+    let name = &account.name;
+    match (settings.output, dropped) {
+        (Output::Json, _) => {
+            print_json(&json!({ "dropped": dropped.is_some(), "in_effect": effect.is_confirmed() }))
+        }
+        (_, Some(_)) => effect.print(
+            &format!("account {name}: only the newest password counts"),
+            &format!("account {name}: the previous password is removed from its file"),
+        ),
+        (_, None) => effect.print(
+            &format!("account {name} has one password, which stays"),
+            &format!("account {name} has one password in its file"),
+        ),
     }
-    Ok(())
+    effect.into_result()
 }
 
 fn list(settings: &AccountList) -> Result<(), Failure> {
@@ -250,8 +273,8 @@ fn row(key: &DocumentKey, body: &AccountBody) -> Vec<String> {
     ]
 }
 
-fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failure> {
-    let directory = Directory::read(&account.files)?;
+async fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failure> {
+    let directory = Directory::lock(&account.files)?;
     let key = key(&account.namespace, &account.name);
     let before = directory.account(&key)?;
     let (state, says) = match suspended {
@@ -269,15 +292,28 @@ fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failure> {
         let change = |text: &str| text::with_state(text, state);
         directory.change(&key, &change, Some(&wanted))?;
     }
-    println!("account {} {says}", account.name);
-    Ok(())
+    drop(directory);
+    // Also if the file said so already: a node may have rejected that change.
+    let effect = Effect::wait(&account.files, account.wait.seconds).await;
+    effect.print(
+        &format!("account {} {says}", account.name),
+        &format!(
+            "account {} is marked {} in its file",
+            account.name,
+            state.to_lowercase()
+        ),
+    );
+    effect.into_result()
 }
 
-fn remove(account: &AccountNamed) -> Result<(), Failure> {
-    let directory = Directory::read(&account.files)?;
+async fn remove(account: &AccountNamed) -> Result<(), Failure> {
+    let directory = Directory::lock(&account.files)?;
     let key = key(&account.namespace, &account.name);
     directory.account(&key)?;
     let file = directory.change(&key, &|_| Some(String::new()), None)?;
-    println!("account {} is gone from {}", account.name, file.display());
-    Ok(())
+    drop(directory);
+    let effect = Effect::wait(&account.files, account.wait.seconds).await;
+    let saved = format!("account {} is gone from {}", account.name, file.display());
+    effect.print(&format!("{saved}: its logins are refused"), &saved);
+    effect.into_result()
 }

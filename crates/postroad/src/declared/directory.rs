@@ -1,0 +1,43 @@
+//! Reports the state of a node's own directory to the queue, for `status` and `config status`.
+
+use proto::v1::RejectedDocument;
+use proto::{QueueClient, Role};
+
+use crate::resource_dir::Followed as Files;
+use crate::secret_files::SECRETS;
+
+/// Keeps the queue informed that this node reads `files`, and whether it can use them.
+pub async fn report(mut files: Files, queue: QueueClient, role: Role) {
+    let mut stream = queue.config().watch();
+    let mut revision = stream.next().await.revision;
+    loop {
+        let tenants = Vec::from_iter(files.status.borrow_and_update().tenants.clone());
+        let path = files.path.display().to_string();
+        let rejected = rejections(&files, role);
+        stream.decline(revision, path, rejected, tenants).await;
+        tokio::select! {
+            news = stream.next() => revision = news.revision,
+            Ok(()) = files.status.changed() => {}
+        }
+    }
+}
+
+/// What the node cannot use. The keys are absolute paths, unlike those of documents.
+pub(super) fn rejections(files: &Files, role: Role) -> Vec<RejectedDocument> {
+    let status = files.status.borrow();
+    let whole = status.rejected.iter().map(|cause| RejectedDocument {
+        key: files.path.display().to_string(),
+        text: format!("keeping the previous configuration: {cause}"),
+    });
+    // A machine may hold only the Secrets of its own role.
+    let faults: &[String] = match role {
+        Role::Edge => &status.edge_faults,
+        Role::Delivery => &status.delivery_faults,
+        _ => &[],
+    };
+    let secrets = faults.iter().map(|fault| RejectedDocument {
+        key: files.path.join(SECRETS).display().to_string(),
+        text: fault.clone(),
+    });
+    whole.chain(secrets).collect()
+}

@@ -1,0 +1,264 @@
+//! Lets a command that edited a directory ask the local nodes whether they use the change.
+//!
+//! The command knows only the directory, and a node may not be able to write there. So a node
+//! listens on an abstract Unix socket (Linux only) that is named after the directory's device and
+//! inode. The name ends with a random number, so that no other user can take it first and hide the
+//! node. On each connection the node reads the directory, writes one JSON [`Answer`], and closes.
+//! It reads nothing from the socket.
+
+use std::collections::BTreeSet;
+use std::fs::Metadata;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{sleep, timeout};
+
+use super::{Followed, POLL};
+
+/// Bytes of a cause: a screenful, which fits into the socket's buffer. The node's log has the rest.
+const CAUSE_BYTES_MAX: usize = 4096;
+/// Bytes of an answer. JSON needs at most six for each byte of the cause.
+const ANSWER_BYTES_MAX: u64 = 8 * CAUSE_BYTES_MAX as u64;
+/// The pause after each connection, so that a local user cannot keep the node busy.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    /// Why the node keeps its previous configuration.
+    rejected: Option<String>,
+}
+
+/// Why a change is not known to be in effect on a node.
+#[derive(Debug, thiserror::Error)]
+pub enum NotInEffect {
+    #[error("the node rejected the directory and keeps its previous configuration: {0}")]
+    Rejected(String),
+    #[error("the node did not confirm it within {} s; see the node's log, or raise --wait", .0.as_secs())]
+    Timeout(Duration),
+    #[error("cannot ask the node: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// Device and inode, which are the same for every path to a directory.
+type DirId = (u64, u64);
+
+fn id_of(dir: &Metadata) -> DirId {
+    (dir.dev(), dir.ino())
+}
+
+fn name_prefix((device, inode): DirId) -> String {
+    format!("postroad/files/{device:x}-{inode:x}/")
+}
+
+fn socket_name(id: DirId, number: u128) -> String {
+    format!("\0{}{number:x}", name_prefix(id))
+}
+
+/// The names of the sockets that exist for a directory.
+async fn socket_names(id: DirId) -> io::Result<BTreeSet<String>> {
+    let table = tokio::fs::read("/proc/net/unix").await?;
+    let prefix = format!(" @{}", name_prefix(id));
+    let table = String::from_utf8_lossy(&table);
+    let numbers = table.lines().filter_map(|line| {
+        let (_, number) = line.split_once(&prefix)?;
+        u128::from_str_radix(number, 16).ok()
+    });
+    Ok(numbers.map(|number| socket_name(id, number)).collect())
+}
+
+/// A node's end.
+pub struct Server {
+    files: Followed,
+    id: Option<DirId>,
+    listener: Option<UnixListener>,
+}
+
+impl Server {
+    /// Commands find the node from now on.
+    pub async fn bind(files: Followed) -> Server {
+        let mut server = Server {
+            files,
+            id: None,
+            listener: None,
+        };
+        server.rebind().await;
+        server
+    }
+
+    /// Answers commands until it is dropped.
+    pub async fn run(mut self) {
+        loop {
+            let accepted = match &self.listener {
+                Some(listener) => timeout(POLL, listener.accept()).await.ok(),
+                None => {
+                    sleep(POLL).await;
+                    None
+                }
+            };
+            let asked_about = self.id;
+            let dir = self.rebind().await;
+            if let (Some(Ok((stream, _))), Some(dir)) = (accepted, dir)
+                && asked_about == self.id
+            {
+                // The command may have given up.
+                let _ = self.answer(stream, dir.uid()).await;
+            }
+            sleep(ACCEPT_PAUSE).await;
+        }
+    }
+
+    /// Moves to another socket if the directory was replaced, and returns the directory's metadata.
+    async fn rebind(&mut self) -> Option<Metadata> {
+        let dir = tokio::fs::metadata(&self.files.path).await.ok();
+        let id = dir.as_ref().map(id_of);
+        if id != self.id {
+            self.id = id;
+            self.listener =
+                id.and_then(|id| UnixListener::bind(socket_name(id, rand::random())).ok());
+            if id.is_some() && self.listener.is_none() {
+                let path = self.files.path.display();
+                tracing::warn!(%path, "cannot bind a local socket; `postroad account` will not wait for this node");
+            }
+        }
+        dir
+    }
+
+    async fn answer(&self, mut stream: UnixStream, owner: u32) -> io::Result<()> {
+        let Some(status) = self.files.refreshed().await else {
+            return Ok(());
+        };
+        let trusted = [0, owner, rustix::process::geteuid().as_raw()];
+        let is_trusted = trusted.contains(&stream.peer_cred()?.uid());
+        let rejected = status.rejected.map(|cause| shown(&cause, is_trusted));
+        let answer = serde_json::to_vec(&Answer { rejected })?;
+        stream.write_all(&answer).await
+    }
+}
+
+/// Any local user can connect, and a cause may quote files that the user cannot read.
+fn shown(cause: &str, is_trusted: bool) -> String {
+    if is_trusted {
+        cause[..cause.floor_char_boundary(CAUSE_BYTES_MAX)].to_owned()
+    } else {
+        "the node's log and `postroad config status` have the cause".to_owned()
+    }
+}
+
+/// Waits until the nodes on this machine that read `dir` use its current content, and returns their
+/// number.
+pub async fn wait_for_nodes(dir: &Path, wait: Duration) -> Result<usize, NotInEffect> {
+    if !cfg!(target_os = "linux") {
+        return Ok(0);
+    }
+    let id = id_of(&tokio::fs::metadata(dir).await?);
+    let names = socket_names(id).await?;
+    let questions = names.into_iter().map(|name| timeout(wait, ask(name)));
+    let mut nodes = 0;
+    for answer in join_all(questions).await {
+        let Some(answer) = answer.map_err(|_| NotInEffect::Timeout(wait))?? else {
+            continue;
+        };
+        if let Some(cause) = answer.rejected {
+            return Err(NotInEffect::Rejected(cause));
+        }
+        nodes += 1;
+    }
+    Ok(nodes)
+}
+
+/// `None`: no node listens there, or it stopped meanwhile.
+async fn ask(name: String) -> io::Result<Option<Answer>> {
+    let mut bytes = Vec::new();
+    let read = async {
+        let stream = UnixStream::connect(name).await?;
+        stream.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes).await
+    };
+    let result = read.await;
+    match result {
+        Ok(0) => Ok(None),
+        Ok(_) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) => match error.kind() {
+            ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => Ok(None),
+            _ => Err(error),
+        },
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::fs;
+
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::resource_dir::watch_dir;
+
+    const WAIT: Duration = Duration::from_secs(30);
+
+    fn declare(dir: &Path, name: &str) {
+        let text = format!(
+            "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
+             spec: {{domain: {name}.example, inbound: {{}}}}\n"
+        );
+        fs::create_dir_all(dir).unwrap();
+        fs::write(dir.join(format!("{name}.yaml")), text).unwrap();
+    }
+
+    async fn bind(dir: &Path) -> (Followed, Server) {
+        let files = watch_dir(dir.into(), CancellationToken::new()).await;
+        let files = files.unwrap();
+        (files.clone(), Server::bind(files).await)
+    }
+
+    #[tokio::test]
+    async fn the_wait_ends_when_every_node_has_the_change() {
+        let place = tempfile::tempdir().unwrap();
+        let (dir, link) = (place.path().join("dir"), place.path().join("link"));
+        declare(&dir, "one");
+        std::os::unix::fs::symlink(&dir, &link).unwrap();
+        assert_eq!(wait_for_nodes(&dir, WAIT).await.unwrap(), 0);
+        let mut nodes = Vec::new();
+        for path in [&dir, &link] {
+            let (files, server) = bind(path).await;
+            tokio::spawn(server.run());
+            nodes.push(files.declared);
+        }
+        declare(&dir, "two");
+        assert_eq!(wait_for_nodes(&dir, WAIT).await.unwrap(), 2);
+        for node in &nodes {
+            let catalog = node.borrow().clone().unwrap();
+            assert!(catalog.inbound("two.example").is_some());
+        }
+
+        // Deployment tools replace the whole directory.
+        fs::rename(&dir, place.path().join("old")).unwrap();
+        declare(&dir, "three");
+        let found = async {
+            while wait_for_nodes(&dir, WAIT).await.unwrap() < 2 {
+                sleep(POLL).await;
+            }
+        };
+        timeout(WAIT, found).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_node_that_hangs_is_not_taken_for_a_stopped_one() {
+        let dir = tempfile::tempdir().unwrap();
+        declare(dir.path(), "one");
+        let _never_run = bind(dir.path()).await;
+        let result = wait_for_nodes(dir.path(), Duration::from_millis(50)).await;
+        assert!(matches!(result, Err(NotInEffect::Timeout(_))), "{result:?}");
+    }
+
+    #[test]
+    fn other_users_do_not_see_the_cause() {
+        assert_eq!(shown("`hunter2` is wrong", true), "`hunter2` is wrong");
+        assert!(!shown("`hunter2` is wrong", false).contains("hunter2"));
+    }
+}
