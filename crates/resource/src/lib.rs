@@ -102,7 +102,7 @@ pub use names::{KINDS, KindNames, kind_named};
 pub use ownership::{
     CHALLENGE_LABEL, Claim, Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, challenge, judge,
 };
-pub use parse::{Metadata, declares_nothing};
+pub use parse::{Metadata, declares_account, declares_nothing};
 pub use reach::Reach;
 pub use recipients::Recipients;
 pub use report_domains::{ReportDomain, ReportDomains};

@@ -192,6 +192,15 @@ pub fn declares_nothing(text: &str) -> bool {
     text.len() <= FILE_OCTETS_MAX && split(text).iter().all(is_empty)
 }
 
+/// Whether a text declares the SubmissionAccount of this namespace and name.
+pub fn declares_account(text: &str, namespace: &str, name: &str) -> bool {
+    parse_file("", text, &mut Vec::new()).iter().any(|one| {
+        matches!(one.resource, Resource::SubmissionAccount(_))
+            && one.tenant == namespace
+            && one.name == name
+    })
+}
+
 /// The items of a `kind: List`, as kubectl writes several objects; else the document itself.
 fn listed(mut root: Node) -> Vec<Node> {
     let kind = match root.field("kind").map(|kind| &kind.value) {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use resource::document::AccountBody;
-use resource::{Compiled, DocumentKey, DocumentKind, declares_nothing};
+use resource::{Compiled, DocumentKey, DocumentKind, declares_account, declares_nothing};
 
 use super::text::Change;
 use crate::failure::Failure;
@@ -155,7 +155,7 @@ impl Directory {
             }
         }
         for (n, (name, text)) in self.texts.iter().enumerate() {
-            for changed in candidates(text, change) {
+            if let Some(changed) = change_account(text, key, change) {
                 let mut texts = self.texts.clone();
                 texts[n].1.clone_from(&changed);
                 if compile(&self.path, texts).is_ok_and(|(new, _)| new.documents == expected) {
@@ -183,8 +183,9 @@ fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<(Compiled, Vec<S
     Ok((compiled, found.faults))
 }
 
-/// The text with the change in each of the documents that may be an account.
-fn candidates(text: &str, change: &Change<'_>) -> Vec<String> {
+/// The text with the change made in the document that declares the account. `None`: it has no such
+/// document, or the change does not fit it.
+fn change_account(text: &str, key: &DocumentKey, change: &Change<'_>) -> Option<String> {
     let mut documents = vec![String::new()];
     for line in text.split_inclusive('\n') {
         if line.starts_with(BETWEEN) {
@@ -194,14 +195,10 @@ fn candidates(text: &str, change: &Change<'_>) -> Vec<String> {
             last.push_str(line);
         }
     }
-    let changed = documents.iter().enumerate().filter_map(|(n, document)| {
-        let is_account = document.to_ascii_lowercase().contains("submissionaccount");
-        let new = is_account.then(|| change(document)).flatten()?;
-        let mut all = documents.clone();
-        all[n] = new;
-        Some(all.concat())
-    });
-    changed.collect()
+    let mut all = documents.iter_mut();
+    let document = all.find(|one| declares_account(one, &key.namespace, &key.name))?;
+    *document = change(document)?;
+    Some(documents.concat())
 }
 
 /// Replaces a file at once, for its readers. One that declares nothing any more goes: an empty one looks like an accident to nodes.
@@ -232,4 +229,43 @@ fn shared(file: &File, like: &fs::Metadata) -> io::Result<()> {
 
 fn cannot_write(file: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("cannot write {}: {error}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    const DOMAIN: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: app19}\n\
+                          spec: {domain: shop.example, outbound: {}}\n";
+
+    fn account(number: usize) -> String {
+        format!(
+            "---\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {{name: app{number}}}\n\
+             spec:\n  senders: [shop.example]\n  secretName: app\n"
+        )
+    }
+
+    fn remove(dir: &Path, name: &str, change: &Change<'_>) {
+        let key = DocumentKey::new(DocumentKind::SubmissionAccount, "default", name);
+        let directory = Directory::lock(dir).unwrap();
+        directory.change(&key, change, None).unwrap();
+    }
+
+    /// Each try compiles the whole directory.
+    #[test]
+    fn a_change_is_tried_on_one_document_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("all.yaml");
+        let text = |count| DOMAIN.to_owned() + &(0..count).map(account).collect::<String>();
+        fs::write(&file, text(20)).unwrap();
+        let tries = Cell::new(0);
+        remove(dir.path(), "app19", &|_| {
+            tries.set(tries.get() + 1);
+            Some(String::new())
+        });
+        assert_eq!(tries.get(), 1);
+        assert_eq!(fs::read_to_string(file).unwrap(), text(19));
+    }
 }
