@@ -204,8 +204,12 @@ fn change_account(text: &str, key: &DocumentKey, change: &Change<'_>) -> Option<
 /// Replaces a file at once, for its readers. One that declares nothing any more goes: an empty one looks like an accident to nodes.
 fn write(file: &Path, text: &str) -> io::Result<()> {
     // What a link leads to is changed, not the link.
-    let file = file.canonicalize()?;
+    let (link, file) = (file, file.canonicalize()?);
     if declares_nothing(text) {
+        // Nodes reject a directory with a dangling link.
+        if link.is_symlink() {
+            fs::remove_file(link)?;
+        }
         return fs::remove_file(file);
     }
     let name = file.file_name().unwrap_or_default().to_string_lossy();
@@ -267,5 +271,16 @@ mod tests {
         });
         assert_eq!(tries.get(), 1);
         assert_eq!(fs::read_to_string(file).unwrap(), text(19));
+    }
+
+    #[test]
+    fn removing_a_linked_account_leaves_no_dangling_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("app.available");
+        fs::write(dir.path().join("shop.yaml"), DOMAIN).unwrap();
+        fs::write(&target, account(1)).unwrap();
+        std::os::unix::fs::symlink(target, dir.path().join("app.yaml")).unwrap();
+        remove(dir.path(), "app1", &|_| Some(String::new()));
+        assert_eq!(Directory::read(dir.path()).unwrap().accounts().count(), 0);
     }
 }
