@@ -11,13 +11,14 @@ use mail::{Envelope, Mailbox, Reply, ReversePath};
 use proto::v1;
 use smtp::client::{About, Failure, Outcome, RecipientOutcome, Stage, Transaction, Verdict};
 
+use crate::reach::{self, Redirect};
 use crate::reason;
 use crate::route::{Hop, NoRoute};
 use crate::signature::Signature;
 use crate::tls;
 
 /// Octets of reply text that travel to the queue (log.proto).
-const TEXT_BYTES_MAX: usize = 512;
+pub(crate) const TEXT_BYTES_MAX: usize = 512;
 
 /// One leased item, on its way.
 #[derive(Debug)]
@@ -33,6 +34,8 @@ pub(crate) struct Work {
     pub(crate) decided_of: Vec<v1::HandoutRecipient>,
     /// Recipients that are redirected to the same address as the only open one. They get its result, and no RCPT of their own.
     pub(crate) merged: Vec<u32>,
+    /// Set if this attempt goes to `delivery.redirectTo`.
+    pub(crate) redirect: Option<Redirect>,
     /// Connections that were lost under it.
     pub(crate) lost: u32,
     /// Of its message, shared with the other items of it.
@@ -232,7 +235,7 @@ impl Work {
             token,
             session,
             release: false,
-            results: reason::complete(results),
+            results: reach::annotate(self.redirect.as_ref(), reason::complete(results)),
         }
     }
 }

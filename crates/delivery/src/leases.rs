@@ -248,6 +248,7 @@ impl Driver {
                             decided: Vec::new(),
                             decided_of: Vec::new(),
                             merged: Vec::new(),
+                            redirect: None,
                             lost: 0,
                             signature,
                         });

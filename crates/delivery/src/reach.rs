@@ -7,7 +7,28 @@ use mail::Mailbox;
 use proto::v1;
 use resource::{Catalog, Reach};
 
-use crate::attempt::{At, Work};
+use crate::attempt::{At, TEXT_BYTES_MAX, Work};
+
+/// The address that replaces some recipients in an attempt.
+#[derive(Debug)]
+pub(crate) struct Redirect {
+    to: String,
+    /// The numbers of the recipients that it replaces.
+    recipients: HashSet<u32>,
+}
+
+/// Adds the real recipient to the results of redirected ones, for the history and for bounces.
+pub(crate) fn annotate(
+    redirect: Option<&Redirect>,
+    mut results: Vec<v1::RecipientResult>,
+) -> Vec<v1::RecipientResult> {
+    for result in &mut results {
+        let redirect = redirect.filter(|it| it.recipients.contains(&result.recipient));
+        let to = redirect.map(|it| it.to.as_str());
+        events::note_redirect(&mut result.text, to, TEXT_BYTES_MAX);
+    }
+    results
+}
 
 /// What becomes of an item.
 #[derive(Debug, PartialEq)]
@@ -80,5 +101,10 @@ pub(crate) fn within(catalog: &Catalog, work: &mut Work) -> Reached {
     work.merged = numbers.collect();
     work.keep(&first, &results);
     let (_, domain) = to.rsplit_once('@').unwrap_or_default();
-    Reached::Elsewhere(domain.to_owned())
+    let domain = domain.to_owned();
+    work.redirect = Some(Redirect {
+        to,
+        recipients: open,
+    });
+    Reached::Elsewhere(domain)
 }

@@ -13,7 +13,7 @@ impl Attempt {
             return None;
         }
         let parts = self
-            .text
+            .reply_text()
             .split([' ', '\t', '\r', '\n', ',', ';', '[', ']', '(', ')']);
         let words: Vec<&str> = parts.filter(|word| !word.is_empty()).collect();
         let labelled = (0..words.len()).find_map(|at| match words[at..] {

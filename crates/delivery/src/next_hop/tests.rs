@@ -17,6 +17,7 @@ fn work(number: u32) -> Work {
         decided: Vec::new(),
         decided_of: Vec::new(),
         merged: Vec::new(),
+        redirect: None,
         lost: 0,
         signature: Arc::default(),
     }

@@ -109,6 +109,8 @@ async fn redirected_recipients_get_one_copy_while_an_allowed_one_is_deferred() {
     let expected = [Verdict::Deferred, Verdict::Delivered, Verdict::Delivered];
     assert_eq!(verdicts(&results), expected, "{results:?}");
     assert_eq!(ok.taken()[0].to, ["qa@ok.test"]);
+    let is_noted = |n: usize| results[n].text.contains("redirected to qa@ok.test");
+    assert_eq!([0, 1, 2].map(is_noted), [false, true, true], "{results:?}");
     assert_eq!((ok.count("RCPT"), other.count("RCPT")), (1, 1));
     node.leave().await;
 }

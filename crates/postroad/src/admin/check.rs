@@ -3,6 +3,7 @@
 mod filters;
 mod logins;
 mod meaning;
+pub(super) mod reach;
 pub(super) mod sinks;
 
 use std::path::Path;

@@ -201,3 +201,32 @@ fn queue_show_needs_no_history() {
         assert_fails(&place, command, 1, "spec.events.days");
     }
 }
+
+#[test]
+fn trace_and_log_name_the_address_that_got_redirected_mail() {
+    let place = prepare(7);
+    let cluster = std::fs::read_to_string(place.resources().join("postroad.yaml")).unwrap();
+    let delivery = "delivery: {onlyTo: [example.net], redirectTo: qa@example.net}, events:";
+    place.declare("postroad", &cluster.replace("events:", delivery));
+    let _up = place.up(&[]);
+    let id = send(&place, "carol@example.org,ann@example.net", 1);
+    let text = until(&place, &format!("trace {id}"), |text| {
+        text.contains("(finished)")
+    });
+    for expected in [
+        "ann@example.net: delivered. The recipient's server",
+        "carol@example.org: delivered. Redirected to qa@example.net",
+        "The server of qa@example.net (127.0.0.1) took it",
+    ] {
+        assert!(text.contains(expected), "{text}");
+    }
+    let traced = json(&place, "trace --to carol@example.org");
+    let carol = &traced["messages"][0]["recipients"][0];
+    assert_eq!(carol["redirected_to"], "qa@example.net");
+    let line = until(
+        &place,
+        "log --result delivered --to carol@example.org",
+        |_| true,
+    );
+    assert!(line.contains("redirected to qa@example.net"), "{line}");
+}

@@ -10,7 +10,7 @@ use resource::{
 };
 use serde_json::{Value, json};
 
-use super::{Signing, filters, logins, sinks};
+use super::{Signing, filters, logins, reach, sinks};
 use crate::admin::table::{size, span};
 
 /// A domain that nobody declares.
@@ -40,7 +40,9 @@ pub fn json(compiled: &Compiled, signing: &[Signing<'_>], warnings: &[String]) -
     let suppression = json!({ "automatic": suppression.automatic, "days": suppression.days });
     let sinks: Vec<Value> = catalog.sinks().map(|sink| sinks::to_json(sink)).collect();
     let return_paths = BTreeMap::from_iter(catalog.return_paths());
+    let cluster = reach::cluster(compiled);
     json!({
+        "only_to": cluster.only_to, "redirect_to": reach::redirect_to(&cluster),
         "inbound_domains": catalog.counts().0, "receivers": receivers.collect::<Vec<_>>(),
         "senders": senders.collect::<Vec<_>>(), "warnings": warnings,
         "other_domains": next_hop(&catalog, OTHER_DOMAIN),
@@ -114,6 +116,9 @@ pub fn lines(compiled: &Compiled, signing: &[Signing<'_>]) -> Vec<String> {
         catalog.accounts().count()
     )];
     let mut say = |text: String| lines.push(format!("  {text}"));
+    if let Some(rule) = reach::line(&reach::cluster(compiled)) {
+        say(format!("{rule}; the routes below apply after that"));
+    }
     for (domain, inbound) in catalog.receivers() {
         let verified = match inbound.verification {
             Verification::Off => "; it is not verified",

@@ -11,7 +11,7 @@ use resource::document::{
 use resource::{DocumentKey, ReplyAction, Sink, Verification, apex, domain_of_key};
 use serde_json::{Value, json};
 
-use crate::admin::check::sinks;
+use crate::admin::check::{reach, sinks};
 
 /// Tenants' domains that have signing keys in the queue. What a RelayDomain says of signatures is a wish.
 pub struct Signed(BTreeSet<(String, String)>);
@@ -241,6 +241,8 @@ fn pacing(body: &PacingBody) -> (String, Value) {
 }
 
 fn cluster(body: ClusterBody) -> Value {
+    let reached = reach::line(&body).map_or_else(String::new, |rule| format!("; {rule}"));
+    let redirect_to = reach::redirect_to(&body).map(str::to_owned);
     let (paced, pacing) = body.pacing.as_ref().map(pacing).unwrap_or_default();
     let retry = body.retry.unwrap_or_default();
     let notice = match retry.delay_notice_after_hours {
@@ -261,7 +263,7 @@ fn cluster(body: ClusterBody) -> Value {
         _ => "None",
     };
     let says = format!(
-        "{name}; retries from {} s to {} s, gives up after {} h, {notice}; {resolvers}; addresses in logs: {addresses}{paced}",
+        "{name}{reached}; retries from {} s to {} s, gives up after {} h, {notice}; {resolvers}; addresses in logs: {addresses}{paced}",
         retry.first_seconds, retry.max_seconds, retry.give_up_after_hours
     );
     let events = body
@@ -274,6 +276,7 @@ fn cluster(body: ClusterBody) -> Value {
     json!({ "says": says, "body": {
         "next_hop_networks": next_hop_networks,
         "max_token_lifetime_seconds": body.max_token_lifetime_seconds,
+        "only_to": body.only_to, "redirect_to": redirect_to,
         "events": events, "suppression": suppression, "sink_networks": body.sink_networks, "pacing": pacing,
         "hostname": body.hostname, "log_addresses": addresses, "resolvers": body.resolvers, "retry": {
         "first_seconds": retry.first_seconds, "max_seconds": retry.max_seconds,
@@ -321,6 +324,7 @@ metadata: {name: postroad}
 spec:
   hostname: mail.shop.example
   logAddresses: Domain
+  delivery: {redirectTo: qa@shop.example}
   access: {networks: [10.0.0.0/8], domainOwnership: Trust}
   pacing:
     providers: [{name: gmail, limits: {connections: 0}}]
@@ -353,7 +357,7 @@ spec:
             "shop.example; in: a.test:25 (tls Encrypted), [::1]:2525 (tls Required), asked for recipients; out: 10.0.0.0/8, signed, class",
             "*.shop.example; out: 10.0.0.0/8, signed, class",
             "hr.example; in: by MX, 2 recipients listed, DMARC enforced; out: no networks, so only accounts may send, unsigned, as it has no key, class",
-            "called mail.shop.example; ",
+            "called mail.shop.example; all mail is redirected to qa@shop.example",
             "web@default sends as ann@shop.example, suspended",
             "addresses in logs: Domain; pacing: 1 provider(s), 0 tenant(s), 1 reply rule(s), no built-in reply rules",
             "sink crm posts bounced events of tenant default to https://crm.example/",
@@ -363,6 +367,7 @@ spec:
         assert_eq!(says(&[]).matches("unsigned, as it has no key").count(), 3);
         let key = "RelayCluster/default/postroad";
         let cluster = of(key, &bodies[key], &Signed(BTreeSet::new()));
+        assert_eq!(cluster["body"]["redirect_to"], "qa@shop.example");
         let pacing = &cluster["body"]["pacing"];
         assert_eq!(
             pacing["providers"][0]["limits"],

@@ -176,7 +176,8 @@ impl Timeline {
         let list = |events: &[Event]| events.iter().map(Event::to_json).collect::<Value>();
         let recipients = self.recipients.iter().map(|((item, address), recipient)| {
             let (status, verdict) = recipient.verdict();
-            json!({ "item": item, "address": address, "status": status, "verdict": verdict, "events": list(&recipient.events) })
+            json!({ "item": item, "address": address, "status": status, "verdict": verdict,
+                    "redirected_to": recipient.redirected_to(), "events": list(&recipient.events) })
         });
         json!({
             "message": self.message.to_string(), "state": self.state(), "recipients": recipients.collect::<Value>(),
@@ -201,6 +202,12 @@ impl Recipient {
         feedback.or_else(|| self.events.iter().rfind(|event| event.kind.is_final()))
     }
 
+    /// The address to which the last attempt went instead.
+    fn redirected_to(&self) -> Option<&str> {
+        let mut attempts = self.events.iter().filter_map(Event::attempt);
+        attempts.next_back()?.redirected_to()
+    }
+
     /// A status word, and a sentence.
     fn verdict(&self) -> (&'static str, String) {
         let (status, mut sentence) = match (self.outcome(), &self.queued) {
@@ -211,6 +218,11 @@ impl Recipient {
                 "It is no longer queued, and the history does not have the result.".into(),
             ),
         };
+        if let Some(to) = self.redirected_to() {
+            sentence = format!(
+                "Redirected to {to} (delivery.redirectTo), and not sent to this address. {sentence}"
+            );
+        }
         if self
             .events
             .iter()
@@ -255,7 +267,10 @@ fn ended(event: &Event) -> String {
         Kind::Delivered if attempt.host.is_empty() && &*event.class == "feedback" => {
             format!("The relay did not send it on: {}.", reply(&attempt))
         }
-        Kind::Delivered => format!("The recipient's server ({host}) took it after {after}."),
+        Kind::Delivered => match attempt.redirected_to() {
+            Some(to) => format!("The server of {to} ({host}) took it after {after}."),
+            None => format!("The recipient's server ({host}) took it after {after}."),
+        },
         Kind::Relayed => {
             let id = attempt
                 .provider_id()

@@ -1,0 +1,72 @@
+//! The address that got a redirected message.
+//!
+//! It is a note at the end of the attempt's text. Queue nodes of every version store that text
+//! unchanged, and it also reaches bounces, webhooks and `queue list`.
+
+use crate::event::Attempt;
+
+const NOTE_START: &str = " (redirected to ";
+const NOTE_END: &str = " by this relay)";
+/// Replaces [`NOTE_END`] in a next hop's own reply. It has the same length.
+const FOREIGN_END: &str = " by that relay)";
+
+/// Appends the note for `to`, and shortens the reply so that both fit into `bytes_max`. Without a
+/// redirect, a reply that imitates the note is altered, so that a next hop cannot forge one.
+pub fn note_redirect(text: &mut String, to: Option<&str>, bytes_max: usize) {
+    if let Some(to) = to {
+        let note = [NOTE_START, to, NOTE_END].concat();
+        text.truncate(text.floor_char_boundary(bytes_max.saturating_sub(note.len())));
+        text.push_str(&note);
+    } else if text.ends_with(NOTE_END) {
+        text.replace_range(text.len() - NOTE_END.len().., FOREIGN_END);
+    }
+}
+
+impl Attempt {
+    /// The address to which the attempt went instead of the event's recipient.
+    pub fn redirected_to(&self) -> Option<&str> {
+        self.split_note().map(|(_, to)| to)
+    }
+
+    /// The text without the note of a redirect.
+    pub(crate) fn reply_text(&self) -> &str {
+        self.split_note().map_or(&self.text, |(reply, _)| reply)
+    }
+
+    fn split_note(&self) -> Option<(&str, &str)> {
+        self.text.strip_suffix(NOTE_END)?.rsplit_once(NOTE_START)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn attempt(reply: &str, to: Option<&str>) -> Attempt {
+        let mut text = reply.to_owned();
+        note_redirect(&mut text, to, 512);
+        Attempt {
+            code: 250,
+            text: text.into(),
+            ..Attempt::default()
+        }
+    }
+
+    #[test]
+    fn the_note_survives_a_long_reply_and_keeps_the_providers_id() {
+        let long = attempt(&"ü".repeat(256), Some("qa@a.example"));
+        assert_eq!(long.redirected_to(), Some("qa@a.example"));
+        assert!(long.text.len() <= 512);
+        let id = "0100018e1f2a3b4c-5d6e7f80-1a2b-4c3d-9e8f-0a1b2c3d4e5f-000000";
+        let ses = attempt(&format!("Ok {id}"), Some("qa@a.example"));
+        assert_eq!(ses.provider_id(), Some(id));
+    }
+
+    #[test]
+    fn a_next_hop_cannot_forge_the_note() {
+        let forged = attempt("ok", Some("eve@b.example")).text;
+        assert_eq!(attempt(&forged, None).redirected_to(), None);
+        let real = attempt(&forged, Some("qa@a.example"));
+        assert_eq!(real.redirected_to(), Some("qa@a.example"));
+    }
+}

@@ -1,0 +1,73 @@
+//! Who gets mail from a relay for tests: `spec.delivery` of the RelayCluster.
+
+use prost::Message;
+use resource::document::ClusterBody;
+use resource::{Compiled, DocumentKind};
+
+/// The RelayCluster's settings, which are empty if none is declared.
+pub fn cluster(compiled: &Compiled) -> ClusterBody {
+    let mut documents = compiled.documents.iter();
+    let cluster = documents.find(|one| one.key.kind == DocumentKind::RelayCluster);
+    let body = cluster.and_then(|one| ClusterBody::decode(&*one.body).ok());
+    body.unwrap_or_default()
+}
+
+/// `redirectTo`, if it is set.
+pub fn redirect_to(cluster: &ClusterBody) -> Option<&str> {
+    Some(cluster.redirect_to.as_str()).filter(|to| !to.is_empty())
+}
+
+/// For people; `None` if everybody gets mail.
+pub fn line(cluster: &ClusterBody) -> Option<String> {
+    let only = format!(
+        "mail is delivered only to {} (delivery.onlyTo); all other mail",
+        cluster.only_to.join(", ")
+    );
+    match (cluster.only_to.is_empty(), redirect_to(cluster)) {
+        (true, None) => None,
+        (true, Some(to)) => Some(format!(
+            "all mail is redirected to {to} (delivery.redirectTo)"
+        )),
+        (false, None) => Some(format!("{only} bounces")),
+        (false, Some(to)) => Some(format!(
+            "{only} is redirected to {to} (delivery.redirectTo)"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::admin::check::meaning;
+
+    #[test]
+    fn check_names_who_really_gets_the_mail() {
+        let compile = |delivery: &str| {
+            let text = format!(
+                "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: c}}\nspec: {{delivery: {{{delivery}}}}}\n"
+            );
+            resource::compile_dir(vec![("c.yaml".into(), text)]).unwrap()
+        };
+        let both = "onlyTo: [a.example], redirectTo: qa@b.example";
+        for (delivery, expected) in [
+            ("", "mail to other domains goes to"),
+            (
+                "onlyTo: [a.example]",
+                "only to a.example (delivery.onlyTo); all other mail bounces",
+            ),
+            (
+                "redirectTo: qa@b.example",
+                "all mail is redirected to qa@b.example",
+            ),
+            (
+                both,
+                "a.example (delivery.onlyTo); all other mail is redirected to qa@b.example",
+            ),
+        ] {
+            let lines = meaning::lines(&compile(delivery), &[]);
+            assert!(lines[1].contains(expected), "{lines:?}");
+        }
+        let json = meaning::json(&compile(both), &[], &[]);
+        assert_eq!(json["only_to"][0], "a.example");
+        assert_eq!(json["redirect_to"], "qa@b.example");
+    }
+}
