@@ -36,6 +36,8 @@ pub(crate) struct Work {
     pub(crate) merged: Vec<u32>,
     /// Set if this attempt goes to `delivery.redirectTo`.
     pub(crate) redirect: Option<Redirect>,
+    /// For noticing a recipient that is suppressed while the item waits on this node.
+    pub(crate) unlisted: suppression::Unlisted,
     /// Connections that were lost under it.
     pub(crate) lost: u32,
     /// Of its message, shared with the other items of it.

@@ -51,7 +51,7 @@ impl Intake {
     }
 
     fn screen(self: &Arc<Self>, mut work: Work) {
-        let lookups = suppress::screen(&self.suppressions, &work);
+        let lookups = suppress::screen(&self.suppressions, &mut work);
         if lookups.is_empty() {
             return self.enqueue_checked(work);
         }

@@ -249,6 +249,7 @@ impl Driver {
                             decided_of: Vec::new(),
                             merged: Vec::new(),
                             redirect: None,
+                            unlisted: Default::default(),
                             lost: 0,
                             signature,
                         });

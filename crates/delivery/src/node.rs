@@ -172,6 +172,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         dispatcher: dispatcher.clone(),
     });
     let workers = Arc::new(worker::Parts {
+        suppressions: suppressions.clone(),
         configured,
         lifecycle,
         resolver,

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use proto::{QueueClient, v1};
 use resource::Catalog;
 use suppression::{Cause, Checker, DAY_MS, Entry, Lookup, Status, Table};
-use suppression::{clean_text, normalize_address, normalize_tenant, rule_covers};
+use suppression::{RULE_ACTOR, automatic_address, clean_text, normalize_tenant, rule_covers};
 
 use crate::attempt::{At, Work};
 
@@ -13,15 +13,24 @@ use crate::attempt::{At, Work};
 ///
 /// The list governs only what the tenant sends. Strangers' mail to its inbound domains passes, and so do delivery reports: a sender
 /// must learn of a failure, and nobody could be told about a suppressed report.
-pub(crate) fn screen(checker: &Checker, work: &Work) -> Vec<(u32, Lookup)> {
+pub(crate) fn screen(checker: &Checker, work: &mut Work) -> Vec<(u32, Lookup)> {
     let message = work.handout.message.as_ref();
     if message.is_none_or(|message| message.is_report || !message.has_principal) {
         return Vec::new();
     }
-    let recipients = work.handout.recipients.iter();
-    recipients
-        .filter_map(|one| Some((one.recipient, checker.screen(work.tenant(), &one.address)?)))
-        .collect()
+    let (mut lookups, mut unlisted) = (Vec::new(), Default::default());
+    for one in &work.handout.recipients {
+        let lookup = checker.screen_into(work.tenant(), &one.address, &mut unlisted);
+        lookups.extend(lookup.map(|lookup| (one.recipient, lookup)));
+    }
+    work.unlisted = unlisted;
+    lookups
+}
+
+/// Whether the list changed for a recipient while the item waited on this node, such as for a rate
+/// limit. The item must then be handed back, so that it is screened again.
+pub(crate) fn is_stale(checker: &Checker, work: &Work) -> bool {
+    !work.is_delivered_in_part() && checker.is_listed_since(&work.unlisted)
 }
 
 /// Fails the recipients that are suppressed, and defers those of which that is not known. The others stay open.
@@ -74,10 +83,10 @@ pub(crate) fn by_rule(catalog: &Catalog, work: &Work, recipient: u32, note: &str
     let now_ms = work.handout.cluster_time_ms;
     (has_sender && rule_covers(catalog, address)).then_some(Entry {
         tenant: normalize_tenant(work.tenant()).ok()?,
-        address: normalize_address(address).ok()?,
+        address: automatic_address(address)?,
         cause: Cause::Bounce,
         event: None,
-        actor: "rule".to_owned(),
+        actor: RULE_ACTOR.to_owned(),
         note: clean_text(note),
         created_ms: Some(now_ms),
         expires_ms: Some(now_ms + u64::from(catalog.suppression().days) * DAY_MS),

@@ -1,6 +1,6 @@
 //! Tells a delivery node which recipients are suppressed. A copy of the keys rules out most of them; the queue confirms the rest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use futures::future::join_all;
 use proto::client::{KeyWatch, RECORDS_SINCE, RecordsClient};
 use proto::{CallError, QueueClient};
 
-use crate::entry::{Entry, PREFIX, key, normalize_address};
+use crate::entry::{Entry, PREFIX, domain_pattern, key, normalize_address};
 use crate::mirror::{Mirror, Presence};
 
 /// How long mail waits for the queue's answer before it is deferred. It must outlast a failover: a call to a dead machine takes
@@ -23,10 +23,21 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 
 /// A recipient that the queue has to be asked about.
 pub struct Lookup {
+    /// The key of the address, that of its domain, or both.
+    candidates: Vec<Candidate>,
+}
+
+/// A key that may have an entry.
+struct Candidate {
     shard: u32,
     key: Bytes,
     presence: Presence,
+    is_domain: bool,
 }
+
+/// The shards and hashes of keys that were not listed when their recipients were screened.
+#[derive(Default, Debug)]
+pub struct Unlisted(Vec<(u32, u32)>);
 
 /// Whether a recipient gets mail.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,6 +48,25 @@ pub enum Status {
     Suppressed(Entry),
     /// It may be suppressed, and the queue does not answer.
     Unknown,
+}
+
+/// The entry of each key for which the queue answered.
+type Answers = HashMap<Bytes, Option<Entry>>;
+
+impl Lookup {
+    fn status(&self, answers: &Answers) -> Status {
+        let mut status = Status::Clear;
+        for candidate in &self.candidates {
+            match answers.get(&candidate.key) {
+                Some(Some(entry)) if !candidate.is_domain || entry.is_domain() => {
+                    return Status::Suppressed(entry.clone());
+                }
+                None if candidate.presence == Presence::Possible => status = Status::Unknown,
+                _ => {}
+            }
+        }
+        status
+    }
 }
 
 /// A delivery node's view of the lists of all tenants.
@@ -61,51 +91,73 @@ impl Checker {
 
     /// Decides from memory. `None`: the recipient gets mail.
     pub fn screen(&self, tenant: &str, address: &str) -> Option<Lookup> {
+        self.screen_into(tenant, address, &mut Unlisted::default())
+    }
+
+    /// Like [`Checker::screen`], and records the recipient for [`Checker::is_listed_since`].
+    pub fn screen_into(
+        &self,
+        tenant: &str,
+        address: &str,
+        unlisted: &mut Unlisted,
+    ) -> Option<Lookup> {
         if !self.records.available() {
             return None;
         }
-        let key = key(tenant, &normalize_address(address).ok()?);
-        let (shard, hash) = (self.records.known_shard_for(&key), self.hash(&key));
-        let presence = self.with_mirror(shard, |mirror| mirror.presence(hash));
-        (presence != Presence::Absent).then_some(Lookup {
-            shard,
-            key,
-            presence,
-        })
+        let address = normalize_address(address).ok()?;
+        let own = (key(tenant, &address), false);
+        let of_domain = domain_pattern(&address).map(|domain| (key(tenant, &domain), true));
+        let mut candidates = Vec::new();
+        for (key, is_domain) in std::iter::once(own).chain(of_domain) {
+            let (shard, hash) = (self.records.known_shard_for(&key), self.hash(&key));
+            let (presence, is_listed) = self.with_mirror(shard, |mirror| {
+                (mirror.presence(hash), mirror.contains(hash))
+            });
+            if !is_listed {
+                unlisted.0.push((shard, hash));
+            }
+            if presence != Presence::Absent {
+                candidates.push(Candidate {
+                    shard,
+                    key,
+                    presence,
+                    is_domain,
+                });
+            }
+        }
+        (!candidates.is_empty()).then_some(Lookup { candidates })
+    }
+
+    /// Whether one of the recipients may have been added to the list since it was screened.
+    pub fn is_listed_since(&self, unlisted: &Unlisted) -> bool {
+        let mut keys = unlisted.0.iter();
+        keys.any(|&(shard, hash)| self.with_mirror(shard, |mirror| mirror.contains(hash)))
     }
 
     /// Asks the queue, with one call for each shard. The answers are in the order of the lookups.
     pub async fn confirm(&self, lookups: &[Lookup]) -> Vec<Status> {
-        let mut by_shard: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
-        let mut statuses = Vec::with_capacity(lookups.len());
-        for (position, lookup) in lookups.iter().enumerate() {
-            by_shard.entry(lookup.shard).or_default().push(position);
-            statuses.push(match lookup.presence {
-                Presence::Possible => Status::Unknown,
-                Presence::Absent | Presence::WasAbsent => Status::Clear,
-            });
+        let mut by_shard: BTreeMap<u32, BTreeSet<Bytes>> = BTreeMap::new();
+        for candidate in lookups.iter().flat_map(|lookup| &lookup.candidates) {
+            let keys = by_shard.entry(candidate.shard).or_default();
+            keys.insert(candidate.key.clone());
         }
         let mut calls = Vec::new();
-        for (shard, positions) in &by_shard {
-            let keys = positions
-                .iter()
-                .map(|at| lookups[*at].key.clone())
-                .collect();
+        for (shard, keys) in &by_shard {
             calls.push(tokio::time::timeout(
                 CONFIRM_TIMEOUT,
-                self.records.get(*shard, keys),
+                self.records.get(*shard, keys.iter().cloned().collect()),
             ));
         }
-        let answers = join_all(calls).await;
-        for (positions, answer) in by_shard.values().zip(answers) {
-            let Ok(Ok(found)) = answer else { continue };
-            for (at, record) in positions.iter().zip(found) {
-                statuses[*at] = record.map_or(Status::Clear, |record| {
-                    Status::Suppressed(Entry::from_record(&record))
-                });
+        let results = join_all(calls).await;
+        let mut answers = Answers::new();
+        for (keys, result) in by_shard.into_values().zip(results) {
+            let Ok(Ok(found)) = result else { continue };
+            for (key, record) in keys.into_iter().zip(found) {
+                answers.insert(key, record.as_ref().map(Entry::from_record));
             }
         }
-        statuses
+        let statuses = lookups.iter().map(|lookup| lookup.status(&answers));
+        statuses.collect()
     }
 
     /// Keeps the copy of the keys up to date until it is dropped. It asks nothing before the stored format has records.
@@ -159,5 +211,44 @@ impl Checker {
     fn with_mirror<T>(&self, shard: u32, action: impl FnOnce(&mut Mirror) -> T) -> T {
         let mut mirrors = self.mirrors.lock().unwrap_or_else(PoisonError::into_inner);
         action(mirrors.entry(shard).or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::RULE_ACTOR;
+
+    #[test]
+    fn either_entry_suppresses_and_a_missing_answer_defers() {
+        let candidate = |address, is_domain| Candidate {
+            shard: 0,
+            key: key("shop", address),
+            presence: Presence::Possible,
+            is_domain,
+        };
+        let (own, domain) = ("bob@a.example", "*@a.example");
+        let lookup = Lookup {
+            candidates: vec![candidate(own, false), candidate(domain, true)],
+        };
+        let entry = |address: &str, actor: &str| Entry {
+            address: address.into(),
+            actor: actor.into(),
+            ..Entry::default()
+        };
+        // Each answer is an address, and the actor of its entry.
+        let status = |answers: &[(&str, Option<&str>)]| {
+            let answers = answers.iter().map(|&(address, actor)| {
+                (key("shop", address), actor.map(|by| entry(address, by)))
+            });
+            lookup.status(&answers.collect())
+        };
+        let suppressed = |address| Status::Suppressed(entry(address, "ann"));
+        assert_eq!(status(&[(own, Some("ann"))]), suppressed(own));
+        assert_eq!(status(&[(domain, Some("ann"))]), suppressed(domain));
+        assert_eq!(status(&[(own, None)]), Status::Unknown);
+        assert_eq!(status(&[(own, None), (domain, None)]), Status::Clear);
+        let automatic = [(own, None), (domain, Some(RULE_ACTOR))];
+        assert_eq!(status(&automatic), Status::Clear);
     }
 }

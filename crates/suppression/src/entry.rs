@@ -16,6 +16,10 @@ pub const TEXT_OCTETS_MAX: usize = 512;
 const TENANT_OCTETS_MAX: usize = 253;
 /// The keys of all entries start with this.
 pub(crate) const PREFIX: &str = "suppression/";
+/// The actor of automatic entries.
+pub const RULE_ACTOR: &str = "rule";
+/// An entry whose address starts with this covers every address at the domain that follows.
+const ANY_LOCAL_PART: &str = "*@";
 
 /// Why an address is suppressed. The numbers are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -50,12 +54,12 @@ impl Cause {
     }
 }
 
-/// One suppressed address of one tenant.
+/// One suppressed address or domain of one tenant.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Entry {
     /// Whose mail is not sent, as [`normalize_tenant`] returns it.
     pub tenant: String,
-    /// The recipient, as [`normalize_address`] returns it.
+    /// The recipient or `*@DOMAIN`, as [`normalize_address`] returns it.
     pub address: String,
     /// Why it is suppressed.
     pub cause: Cause,
@@ -87,6 +91,18 @@ struct Stored {
 }
 
 impl Entry {
+    /// Whether it covers a whole domain. Older versions made automatic entries for the literal
+    /// recipient `*@DOMAIN`; those cover only that address.
+    pub fn is_domain(&self) -> bool {
+        self.address.starts_with(ANY_LOCAL_PART) && self.actor != RULE_ACTOR
+    }
+
+    /// Whether it suppresses this normalized address.
+    pub fn covers(&self, address: &str) -> bool {
+        self.address == address
+            || self.is_domain() && domain_pattern(address).is_some_and(|it| it == self.address)
+    }
+
     /// What the sender reads in the delivery report. Note and actor are internal, and are left out.
     pub fn explanation(&self) -> String {
         let cause = match self.cause {
@@ -103,8 +119,13 @@ impl Entry {
             Some(ms) => format!("The entry ends at {}.", format_time(ms)),
             None => "The relay's administrator can remove the entry.".to_owned(),
         };
+        let subject = if self.is_domain() {
+            "the recipient's domain"
+        } else {
+            "this address"
+        };
         format!(
-            "The message was not sent: this address is on the suppression list because {cause}{event}. {end}"
+            "The message was not sent: {subject} is on the suppression list because {cause}{event}. {end}"
         )
     }
 
@@ -159,6 +180,19 @@ pub(crate) fn key(tenant: &str, address: &str) -> Bytes {
     let mut key = [PREFIX, tenant, "/", address].concat();
     key.make_ascii_lowercase();
     key.into()
+}
+
+/// `*@DOMAIN` for a normalized address; `None` if the address has that form already.
+pub(crate) fn domain_pattern(address: &str) -> Option<String> {
+    let (_, domain) = address.rsplit_once('@')?;
+    (!address.starts_with(ANY_LOCAL_PART)).then(|| [ANY_LOCAL_PART, domain].concat())
+}
+
+/// The address of an automatic entry for this recipient. `*@DOMAIN` is a valid recipient, but gets
+/// no entry: one bounce or complaint must not suppress a whole domain.
+pub fn automatic_address(recipient: &str) -> Option<String> {
+    let address = normalize_address(recipient).ok()?;
+    (!address.starts_with(ANY_LOCAL_PART)).then_some(address)
 }
 
 /// The one spelling of an address: lower case, composed accents, the domain in A-labels. `Name <address>` and `mailto:` are accepted.
@@ -264,5 +298,20 @@ mod tests {
         assert_eq!(entry.to_write(None).value.unwrap(), record.value);
         record.value = Bytes::from_static(b"\xff");
         assert_eq!(Entry::from_record(&record).cause, Cause::Manual);
+    }
+
+    #[test]
+    fn only_an_entry_that_a_person_made_covers_a_domain() {
+        let entry = |address: &str, actor: &str| Entry {
+            address: normalize_address(address).unwrap(),
+            actor: actor.into(),
+            ..Entry::default()
+        };
+        assert!(entry("*@Bücher.example", "ann").is_domain());
+        assert!(!entry("*@a.example", RULE_ACTOR).is_domain());
+        assert!(!entry("b*@a.example", "ann").is_domain());
+        assert!(!entry("\"*@b\"@a.example", "ann").is_domain());
+        let quoted = domain_pattern("\"a@b\"@c.example");
+        assert_eq!(quoted.as_deref(), Some("*@c.example"));
     }
 }

@@ -1,4 +1,4 @@
-//! The suppression list: addresses to which a tenant's mail is not sent. Entries are records in the queue's shards.
+//! The suppression list: addresses and domains to which a tenant's mail is not sent. Entries are records in the queue's shards.
 //!
 //! ```text
 //! entry.rs    an entry, its key and its stored form
@@ -15,10 +15,10 @@ mod mirror;
 mod rule;
 mod table;
 
-pub use checker::{Checker, Lookup, Status};
+pub use checker::{Checker, Lookup, Status, Unlisted};
 pub use entry::{
-    Cause, DAY_MS, Entry, TEXT_OCTETS_MAX, clean_text, format_time, normalize_address,
-    normalize_tenant,
+    Cause, DAY_MS, Entry, RULE_ACTOR, TEXT_OCTETS_MAX, automatic_address, clean_text, format_time,
+    normalize_address, normalize_tenant,
 };
 pub use rule::rule_covers;
 pub use table::{Table, record_feedback};

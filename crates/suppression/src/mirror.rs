@@ -69,6 +69,12 @@ impl Mirror {
         }
     }
 
+    /// Whether the key has arrived, in the complete copy or in the one that is loading.
+    pub(crate) fn contains(&self, hash: u32) -> bool {
+        let mut copies = self.complete.iter().chain(&self.loading);
+        copies.any(|hashes| hashes.distinct.contains(&hash))
+    }
+
     pub(crate) fn presence(&self, hash: u32) -> Presence {
         let lacks = |hashes: &Hashes| !hashes.distinct.contains(&hash);
         match (&self.complete, &self.loading) {

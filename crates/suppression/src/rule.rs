@@ -4,7 +4,9 @@ use events::{Detail, Event, Kind, Reason};
 use mail::Mailbox;
 use resource::{Catalog, Reach, SuppressionSettings};
 
-use crate::entry::{Cause, DAY_MS, Entry, clean_text, normalize_address, normalize_tenant};
+use crate::entry::{
+    Cause, DAY_MS, Entry, RULE_ACTOR, automatic_address, clean_text, normalize_tenant,
+};
 
 /// The least time between two refusals that count as two days, ms. It exceeds an outage of some hours in which a provider refuses
 /// valid addresses, and is short enough for daily mail that leaves a little earlier than the day before.
@@ -76,10 +78,10 @@ pub(crate) fn candidate(event: &Event, settings: SuppressionSettings) -> Option<
     let end = event.time_ms + u64::from(settings.days) * DAY_MS;
     Some(Entry {
         tenant: normalize_tenant(&event.tenant).ok()?,
-        address: normalize_address(&event.recipient).ok()?,
+        address: automatic_address(&event.recipient)?,
         cause,
         event: Some(event.id),
-        actor: "rule".to_owned(),
+        actor: RULE_ACTOR.to_owned(),
         note: clean_text(&note),
         created_ms: Some(event.time_ms),
         expires_ms: (cause == Cause::Bounce).then_some(end),
@@ -259,6 +261,17 @@ mod tests {
                 ..Entry::default()
             };
             assert_eq!(outcome(&bounce(48), Some(&manual), Some(1)), expected);
+        }
+    }
+
+    #[test]
+    fn a_complaint_never_suppresses_a_domain() {
+        for recipient in ["*@else.example", "\"*\"@else.example"] {
+            let complaint = Event {
+                recipient: recipient.into(),
+                ..report(Kind::Complained, "abuse")
+            };
+            assert_eq!(outcome(&complaint, None, None), Ignore);
         }
     }
 }

@@ -10,7 +10,7 @@ use proto::client::{RECORD_WRITE_OCTETS_MAX, RECORD_WRITES_MAX, RecordsClient, W
 use proto::{CallError, QueueClient, v1};
 use resource::SuppressionSettings;
 
-use crate::entry::{Entry, PREFIX, key};
+use crate::entry::{Entry, PREFIX, domain_pattern, key};
 use crate::rule::{self, Decision, REFUSAL_KEPT_MS, Refusal};
 
 /// Tries of a conditional write. Each conflict means that another writer succeeded, so few are needed.
@@ -34,8 +34,22 @@ impl Table {
         Ok(Table { records, shards })
     }
 
-    /// The entry of one address.
+    /// The entry that suppresses an address: its own, or else that of its domain.
     pub async fn get(&self, tenant: &str, address: &str) -> Result<Option<Entry>, CallError> {
+        Ok(self.covering(tenant, address).await?.into_iter().next())
+    }
+
+    /// All entries that suppress an address: its own, then that of its domain.
+    pub async fn covering(&self, tenant: &str, address: &str) -> Result<Vec<Entry>, CallError> {
+        let mut entries = Vec::from_iter(self.get_exact(tenant, address).await?);
+        if let Some(domain) = domain_pattern(address) {
+            let entry = self.get_exact(tenant, &domain).await?;
+            entries.extend(entry.filter(Entry::is_domain));
+        }
+        Ok(entries)
+    }
+
+    async fn get_exact(&self, tenant: &str, address: &str) -> Result<Option<Entry>, CallError> {
         let key = key(tenant, address);
         let found = self
             .records
@@ -51,7 +65,7 @@ impl Table {
 
     /// Removes the entry of one address, and returns it.
     pub async fn remove(&self, tenant: &str, address: &str) -> Result<Option<Entry>, CallError> {
-        let found = self.get(tenant, address).await?;
+        let found = self.get_exact(tenant, address).await?;
         if found.is_some() {
             self.write_one(v1::RecordWrite {
                 key: key(tenant, address),

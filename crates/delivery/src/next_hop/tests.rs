@@ -18,6 +18,7 @@ fn work(number: u32) -> Work {
         decided_of: Vec::new(),
         merged: Vec::new(),
         redirect: None,
+        unlisted: Default::default(),
         lost: 0,
         signature: Arc::default(),
     }

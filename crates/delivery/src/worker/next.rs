@@ -125,6 +125,10 @@ impl Worker {
             else {
                 continue;
             };
+            if crate::suppress::is_stale(&self.parts.suppressions, &work) {
+                self.parts.outcomes.give_up(work.item, lease::Stop::Fenced);
+                continue;
+            }
             let begun = self.parts.outcomes.leased().begin(work.item, now());
             match begun {
                 Ok(()) => {

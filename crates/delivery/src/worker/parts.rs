@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dns::Resolver;
 use proto::QueueClient;
+use suppression::Checker;
 
 use crate::configured::Configured;
 use crate::connections::Connections;
@@ -42,6 +43,7 @@ pub(crate) struct Parts {
     pub(crate) suspects: Arc<Suspects>,
     pub(crate) signatures: Arc<Signatures>,
     pub(crate) returned: Arc<Returned>,
+    pub(crate) suppressions: Arc<Checker>,
 
     // For what follows.
     pub(crate) outcomes: Arc<Outcomes>,

@@ -38,6 +38,7 @@ pub mod send;
 pub mod sink;
 pub mod status;
 pub mod suppress;
+mod suppress_check;
 mod suppress_file;
 pub mod table;
 pub mod upgrade;

@@ -1,12 +1,13 @@
-//! `postroad suppress`: the addresses to which a tenant's mail is not sent.
+//! `postroad suppress`: the addresses and domains to which a tenant's mail is not sent.
 
-use proto::{NodeTls, Role};
+use proto::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
 use suppression::{
     Cause, DAY_MS, Entry, TEXT_OCTETS_MAX, Table, clean_text, file, format_time, normalize_address,
     normalize_tenant,
 };
 
+use super::suppress_check::{Cluster, names, warn_of_patterns};
 use super::table::{cut, plain, table};
 use super::{connect, now_ms, print_json, suppress_file};
 use crate::failure::Failure;
@@ -43,27 +44,28 @@ async fn list(flags: List) -> Result<(), Failure> {
                         .as_str()
                 )
             }
-            None => address = Some(normalize_address(text).map_err(Failure::Usage)?),
+            None => address = Some(normalize(text)?),
         }
     }
     let wanted = |entry: &Entry| {
         entry.address.ends_with(&suffix)
-            && address
-                .as_ref()
-                .is_none_or(|address| entry.address == *address)
+            && address.as_ref().is_none_or(|address| entry.covers(address))
             && flags.cause.is_none_or(|flag| entry.cause == cause_of(flag))
     };
     let limit = flags.limit as usize;
-    let lists = open(&flags.target).await?;
+    let (client, lists) = open(&flags.target).await?;
     let mut entries: Vec<Entry> = match (tenant, &address) {
         (Some(tenant), Some(address)) => lists
-            .get(tenant, address)
+            .covering(tenant, address)
             .await?
             .into_iter()
             .filter(wanted)
             .collect(),
         _ => lists.list(tenant, wanted, limit + 1).await?,
     };
+    if entries.is_empty() {
+        Cluster::ask(&client).await.warn_of_unknown(tenant);
+    }
     let more = entries.len() > limit;
     entries.truncate(limit);
     match (flags.output, tenant) {
@@ -105,26 +107,42 @@ async fn add(flags: Add) -> Result<(), Failure> {
             ..common.clone()
         })
         .collect();
-    let lists = open(&flags.target).await?;
+    let (client, lists) = open(&flags.target).await?;
     for entry in &entries {
         lists.put(entry).await?;
     }
+    let verified = Cluster::ask(&client).await.verify(&entries);
     match flags.output {
         Output::Json => print_json(&json!({ "entries": to_json(&entries) })),
-        Output::Table => print!("Suppressed:\n{}", to_table(&entries)),
+        Output::Table if verified.is_ok() => print!("Suppressed:\n{}", to_table(&entries)),
+        Output::Table => print!("Stored:\n{}", to_table(&entries)),
     }
-    Ok(())
+    verified
 }
 
 async fn remove(flags: Remove) -> Result<(), Failure> {
     let tenant = tenant_of(&flags.target)?;
     let addresses = normalize_all(&flags.addresses)?;
-    let lists = open(&flags.target).await?;
+    let (client, lists) = open(&flags.target).await?;
     let (mut removed, mut missing) = (Vec::new(), Vec::new());
-    for address in addresses {
-        match lists.remove(&tenant, &address).await? {
+    for address in &addresses {
+        match lists.remove(&tenant, address).await? {
             Some(entry) => removed.push(entry),
             None => missing.push(address),
+        }
+    }
+    if removed.is_empty() {
+        Cluster::ask(&client)
+            .await
+            .warn_of_unknown([tenant.as_str()]);
+    }
+    for address in &addresses {
+        if let Some(entry) = lists.get(&tenant, address).await? {
+            eprintln!(
+                "postroad: warning: {} is still suppressed by the entry '{}'; remove that one too",
+                plain(address),
+                plain(&entry.address)
+            );
         }
     }
     if flags.output == Output::Json {
@@ -137,7 +155,7 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
     for address in missing {
         println!(
             "{} is not on the list of the tenant {tenant}.",
-            plain(&address)
+            plain(address)
         );
     }
     Ok(())
@@ -153,7 +171,13 @@ async fn import(flags: Import) -> Result<(), Failure> {
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
     let expired = total - entries.len();
+    let domains = entries.iter().filter(|entry| entry.is_domain());
+    let domains = names(domains.map(|entry| entry.address.as_str()));
+    if !domains.is_empty() {
+        eprintln!("postroad: the file suppresses whole domains: {domains}");
+    }
     if flags.offline {
+        warn_of_patterns(&entries);
         print!("{}", file::export(&entries).map_err(Failure::failed)?);
         eprintln!(
             "postroad: dry run: {} to import, {expired} expired, {invalid} invalid",
@@ -168,7 +192,8 @@ async fn import(flags: Import) -> Result<(), Failure> {
             entry.actor.clone_from(&actor);
         }
     }
-    let merged = open(&flags.target).await?.merge(&entries).await;
+    let (client, lists) = open(&flags.target).await?;
+    let merged = lists.merge(&entries).await;
     let imported = merged.inspect_err(|_| {
         eprintln!("postroad: the import is incomplete; it is safe to run it again")
     })?;
@@ -181,22 +206,25 @@ async fn import(flags: Import) -> Result<(), Failure> {
             "{imported} imported, {unchanged} already on the list, {expired} expired, {invalid} invalid"
         ),
     }
-    Ok(())
+    Cluster::ask(&client).await.verify(&entries)
 }
 
 async fn export(flags: Export) -> Result<(), Failure> {
     let tenant = tenant_of(&flags.target)?;
     let tenant = (!flags.all_tenants).then_some(tenant.as_str());
-    let entries = open(&flags.target)
-        .await?
-        .list(tenant, |_| true, usize::MAX)
-        .await?;
+    let (client, lists) = open(&flags.target).await?;
+    let entries = lists.list(tenant, |_| true, usize::MAX).await?;
+    if entries.is_empty() {
+        Cluster::ask(&client).await.warn_of_unknown(tenant);
+    }
     print!("{}", file::export(&entries).map_err(Failure::failed)?);
     Ok(())
 }
 
-async fn open(target: &Target) -> Result<Table, Failure> {
-    Ok(Table::open(&connect(&target.connection)?).await?)
+async fn open(target: &Target) -> Result<(QueueClient, Table), Failure> {
+    let client = connect(&target.connection)?;
+    let lists = Table::open(&client).await?;
+    Ok((client, lists))
 }
 
 fn tenant_of(target: &Target) -> Result<String, Failure> {
@@ -213,10 +241,16 @@ fn tenant_of(target: &Target) -> Result<String, Failure> {
 }
 
 fn normalize_all(addresses: &[String]) -> Result<Vec<String>, Failure> {
-    addresses
-        .iter()
-        .map(|text| normalize_address(text).map_err(Failure::Usage))
-        .collect()
+    addresses.iter().map(|text| normalize(text)).collect()
+}
+
+/// `@DOMAIN` is refused: it is also what a script passes when its local part is empty by mistake.
+fn normalize(text: &str) -> Result<String, Failure> {
+    normalize_address(text).map_err(|error| {
+        Failure::Usage(format!(
+            "{error}; write an address, or '*@DOMAIN' for every address at one domain"
+        ))
+    })
 }
 
 fn actor() -> String {

@@ -14,7 +14,7 @@ const DAYS_MAX: i64 = 3_650;
 pub enum SuppressCommand {
     /// List suppressed addresses with their cause and event
     List(List),
-    /// Suppress addresses; an existing entry is replaced
+    /// Suppress addresses or whole domains; an existing entry is replaced
     Add(Add),
     /// Send mail to these addresses again
     Remove(Remove),
@@ -59,7 +59,7 @@ pub enum DateOrderFlag {
 /// `postroad suppress list`.
 #[derive(Debug, Args)]
 pub struct List {
-    /// Only this address, or only those at @DOMAIN
+    /// Only the entries that suppress this address, or only those at @DOMAIN
     #[arg(value_name = "ADDRESS")]
     pub address: Option<String>,
     /// Only entries with this cause
@@ -81,7 +81,7 @@ pub struct List {
 /// `postroad suppress add`.
 #[derive(Debug, Args)]
 pub struct Add {
-    /// Addresses to suppress
+    /// Addresses to suppress; '*@DOMAIN' is every address at DOMAIN, without its subdomains
     #[arg(required = true, value_name = "ADDRESS")]
     pub addresses: Vec<String>,
     /// The cause that delivery reports name
@@ -103,7 +103,7 @@ pub struct Add {
 /// `postroad suppress remove`.
 #[derive(Debug, Args)]
 pub struct Remove {
-    /// Addresses to remove from the list
+    /// Addresses or '*@DOMAIN' entries to remove from the list
     #[arg(required = true, value_name = "ADDRESS")]
     pub addresses: Vec<String>,
     /// Output format

@@ -1,5 +1,6 @@
 //! The suppression list, through the real program.
 
+mod domains;
 mod relay;
 
 use std::path::Path;

@@ -1,0 +1,150 @@
+//! Finds out whether entries of the suppression list can have an effect.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use proto::QueueClient;
+use proto::client::{ConfigView, DOMAIN_SUPPRESSION_SINCE};
+use proto::v1::ConfigNode;
+use suppression::Entry;
+
+use super::table::plain;
+use crate::failure::Failure;
+
+/// How long the control group's leader may take. The list itself works without it.
+const ANSWER_WAIT: Duration = Duration::from_secs(3);
+/// The pause between two questions while a node has connected but not yet reported.
+const POLL: Duration = Duration::from_millis(50);
+/// Names that one message lists.
+const NAMES_SHOWN_MAX: usize = 10;
+
+/// What the nodes have reported. `None`: the leader did not answer, or the caller is a tenant.
+pub struct Cluster(Option<ConfigView>);
+
+impl Cluster {
+    pub async fn ask(client: &QueueClient) -> Cluster {
+        let mut last = None;
+        let ask = async {
+            while let Ok(view) = client.config().writers_and_nodes().await {
+                let has_reported = |node: &ConfigNode| !node.ca_hash.is_empty();
+                let is_complete = delivery_nodes(&view).all(has_reported);
+                last = Some(view);
+                if is_complete {
+                    break;
+                }
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        let _ = tokio::time::timeout(ANSWER_WAIT, ask).await;
+        Cluster(last)
+    }
+
+    /// Warns if one of the tenants has no RelayDomain.
+    pub fn warn_of_unknown<'a>(&self, tenants: impl IntoIterator<Item = &'a str>) {
+        let Some(view) = self.0.as_ref().filter(|view| !view.tenants.is_empty()) else {
+            return;
+        };
+        let known: BTreeSet<&str> = view.tenants.iter().map(String::as_str).collect();
+        let tenants: BTreeSet<&str> = tenants.into_iter().collect();
+        let unknown = names(tenants.difference(&known).copied());
+        if !unknown.is_empty() {
+            eprintln!(
+                "postroad: warning: no RelayDomain is declared for the tenant {unknown}, so its list matches no mail; known tenants: {}",
+                names(known.iter().copied())
+            );
+        }
+    }
+
+    /// Warns of stored entries that can match nothing.
+    ///
+    /// # Errors
+    /// A delivery node would ignore one of them.
+    pub fn verify(&self, entries: &[Entry]) -> Result<(), Failure> {
+        self.warn_of_unknown(entries.iter().map(|entry| entry.tenant.as_str()));
+        warn_of_patterns(entries);
+        if !entries.iter().any(Entry::is_domain) {
+            return Ok(());
+        }
+        let Some(view) = &self.0 else {
+            eprintln!(
+                "postroad: warning: cannot check the version of the delivery nodes; older ones ignore entries for whole domains"
+            );
+            return Ok(());
+        };
+        let old = delivery_nodes(view).filter(|node| node.feature_level < DOMAIN_SUPPRESSION_SINCE);
+        let old = names(old.map(|node| node.name.as_str()));
+        if old.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::Failed(format!(
+            "the entries are stored, but delivery node {old} has not confirmed that it suppresses whole domains, and may still send \
+             to them; upgrade all delivery and queue nodes, or add the single addresses"
+        )))
+    }
+}
+
+fn delivery_nodes(view: &ConfigView) -> impl Iterator<Item = &ConfigNode> {
+    let nodes = view.nodes.iter();
+    nodes.filter(|node| node.role == proto::Role::Delivery.as_str())
+}
+
+/// Warns of addresses that were probably meant as patterns.
+pub fn warn_of_patterns(entries: &[Entry]) {
+    let addresses = entries.iter().map(|entry| entry.address.as_str());
+    let patterns = names(addresses.filter(|address| looks_like_pattern(address)));
+    if !patterns.is_empty() {
+        eprintln!(
+            "postroad: warning: {patterns} matches only an address that is spelled exactly so; the only wildcard is '*@DOMAIN'"
+        );
+    }
+}
+
+/// Whether it has a wildcard of the shell or of SQL that is taken literally here.
+fn looks_like_pattern(address: &str) -> bool {
+    let local = address.rsplit_once('@').map_or("", |(local, _)| local);
+    local == "%" || local != "*" && local.contains(['*', '?'])
+}
+
+/// `a, b and 3 more`; empty if there are none.
+pub fn names<'a>(mut all: impl Iterator<Item = &'a str>) -> String {
+    let shown: Vec<String> = all.by_ref().take(NAMES_SHOWN_MAX).map(plain).collect();
+    match all.count() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_domain_entry_fails_while_an_older_delivery_node_runs() {
+        let node = |role: &str, name: &str, feature_level| ConfigNode {
+            role: role.into(),
+            name: name.into(),
+            feature_level,
+            ..ConfigNode::default()
+        };
+        let verify = |address: &str, nodes: &[ConfigNode]| {
+            let view = ConfigView {
+                nodes: nodes.to_vec(),
+                ..ConfigView::default()
+            };
+            let entry = Entry {
+                address: address.into(),
+                ..Entry::default()
+            };
+            Cluster(Some(view)).verify(&[entry])
+        };
+        let nodes = [
+            node("edge", "e1", 0),
+            node("delivery", "d1", DOMAIN_SUPPRESSION_SINCE),
+            node("delivery", "d2", 0),
+        ];
+        assert_eq!(verify("*@a.example", &nodes[..2]), Ok(()));
+        assert_eq!(verify("bob@a.example", &nodes), Ok(()));
+        let error = verify("*@a.example", &nodes).unwrap_err().to_string();
+        assert!(error.contains("delivery node d2 has not"), "{error}");
+    }
+}

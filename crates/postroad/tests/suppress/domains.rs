@@ -1,0 +1,87 @@
+//! Entries for whole domains, and entries that would have no effect.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::time::Duration;
+
+use super::relay::{Relay, SENDER, eventually};
+
+/// What a command that must succeed writes to standard error.
+fn warnings(relay: &Relay, command: &str) -> String {
+    let out = relay.place.ask(&command.split(' ').collect::<Vec<_>>());
+    assert!(out.status.success(), "{command}: {out:?}");
+    String::from_utf8(out.stderr).unwrap()
+}
+
+#[test]
+fn a_domain_is_suppressed_listed_exported_and_removed() {
+    let relay = Relay::prepare();
+    let _up = relay.up();
+    assert_eq!(warnings(&relay, "suppress add *@[127.0.0.1]"), "");
+    relay.send(SENDER, "Bob@[127.0.0.1]");
+    let report = relay.report();
+    assert!(
+        report.contains("domain is on the suppression list"),
+        "{report}"
+    );
+    for query in ["bob@[127.0.0.1]", "*@[127.0.0.1]", "bob@[127.0.0.1] -A"] {
+        assert_eq!(relay.list(query)[0]["address"], "*@[127.0.0.1]", "{query}");
+    }
+    let said = warnings(&relay, "suppress remove bob@[127.0.0.1]");
+    assert!(said.contains("still suppressed by the entry '*@"), "{said}");
+
+    let file = relay.file(&relay.run("suppress export"));
+    relay.run("suppress remove *@[127.0.0.1]");
+    relay.send(SENDER, "bob@[127.0.0.1]");
+    assert_eq!(relay.receive().0, "bob@[127.0.0.1]");
+    let said = warnings(&relay, &format!("suppress import {file}"));
+    assert!(said.contains("whole domains: *@[127.0.0.1]"), "{said}");
+    relay.send(SENDER, "eve@[127.0.0.1]");
+    assert!(relay.report().contains("suppression list"));
+
+    relay.run("suppress add *@Bücher.example");
+    assert_eq!(relay.list("bob@xn--bcher-kva.example").len(), 1);
+    assert_eq!(relay.list("bob@shop.bücher.example").len(), 0);
+}
+
+#[test]
+fn a_command_that_can_match_nothing_warns() {
+    let relay = Relay::prepare();
+    let _up = relay.up();
+    let typo = "tenant defualt, so its list matches no mail; known tenants: default";
+    for (command, expected) in [
+        ("list --tenant defualt", typo),
+        ("export --tenant defualt", typo),
+        ("remove a@else.example --tenant defualt", typo),
+        ("add a@else.example --tenant defualt", typo),
+        ("add no-reply*@else.example", "the only wildcard is"),
+    ] {
+        let said = warnings(&relay, &format!("suppress {command}"));
+        assert!(said.contains(expected), "{command}: {said}");
+    }
+    assert_eq!(warnings(&relay, "suppress add a@else.example"), "");
+    for pattern in ["@else.example", "else.example", "*@*.else.example", "*"] {
+        let out = relay.place.ask(&["suppress", "add", pattern]);
+        assert_eq!(out.status.code(), Some(2), "{pattern}: {out:?}");
+    }
+}
+
+#[test]
+fn an_entry_stops_mail_that_already_waits_on_a_delivery_node() {
+    let relay = Relay::prepare();
+    assert!(relay.up().stop().success());
+    let slow = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = slow.local_addr().unwrap().port().to_string();
+    let _up = relay.place.up(&["--smtp-port", &port]);
+    relay.send(SENDER, "bob@[127.0.0.1]");
+    // The message has passed the check, and waits for the greeting.
+    let (mut socket, _) = slow.accept().unwrap();
+    relay.run("suppress add *@[127.0.0.1]");
+    // Nothing shows when the delivery node has heard of it.
+    std::thread::sleep(Duration::from_millis(500));
+    let mut lines = BufReader::new(socket.try_clone().unwrap()).lines();
+    socket.write_all(b"220 next.example\r\n").unwrap();
+    assert!(lines.next().unwrap().unwrap().starts_with("EHLO"));
+    socket.write_all(b"250 next.example\r\n").unwrap();
+    eventually(|| relay.run("log --result suppressed").contains("bob@"));
+}
