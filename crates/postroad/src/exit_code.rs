@@ -24,6 +24,6 @@ pub const USAGE: Code = (
 /// Nothing is known.
 pub const UNREACHABLE: Code = (
     3,
-    "The queue, the server of `send`, or a name server that `doctor` asks, cannot be reached.",
+    "The queue, the server of `send`, or a name server that `doctor` asks, cannot be reached, or `up` is not running.",
     "Check that it runs, and that `--queue` and `--pki`, `--data`, `--server` or `--resolver` name it.",
 );

@@ -12,6 +12,7 @@
 //! ```
 
 mod certificates;
+mod running;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -20,11 +21,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 use crate::private;
+
+pub use running::is_stopped;
 
 /// Shards of an `up`: one machine has nothing to spread, and a few keep its cores busy.
 const SHARDS: u32 = 4;
@@ -163,7 +165,7 @@ fn lock(data: &Path) -> Result<File, Failure> {
         .write(true)
         .open(&path)
         .map_err(|e| cannot("open", &path, e))?;
-    flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
+    running::lock(&file).map_err(|_| {
         Failure::Failed(format!(
             "{} is in use by another `postroad up`; stop that one, or give another --data",
             data.display()

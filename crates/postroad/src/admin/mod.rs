@@ -59,6 +59,12 @@ fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
                 flags.data.display()
             ))
         })?;
+        if first_start::is_stopped(&flags.data) {
+            return Err(Failure::Unreachable(format!(
+                "`postroad up` is not running in {}; start it, or give the --data of one that is",
+                flags.data.display()
+            )));
+        }
         endpoints = found.nodes.iter().map(first_start::Node::client).collect();
     }
     let pki = match &flags.pki {

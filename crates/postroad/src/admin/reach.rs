@@ -54,6 +54,11 @@ pub fn connect(server: &str) -> Result<Reached, Failure> {
         });
         match greeted {
             Ok(reached) => return Ok(reached),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                last = format!(
+                    "{error}; the relay is not running there: start it, or give another --server"
+                );
+            }
             Err(error) => last = error.to_string(),
         }
     }

@@ -11,6 +11,7 @@ use super::config::rejection;
 use super::table::{plain, size, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
+use crate::first_start;
 use crate::settings::{self, Output};
 
 type Asked = (String, Result<NodeStatus, CallError>);
@@ -26,7 +27,11 @@ const CONFIG_WAIT: Duration = Duration::from_secs(3);
 /// Code 1 when a shard has no leader or a node stopped or did not answer, 3 when no node answered.
 /// A rejected configuration does not change the code, on which rolling upgrades rely.
 pub async fn run(settings: settings::Status) -> Result<(), Failure> {
-    let client = connect(&settings.connection)?;
+    let client = connect(&settings.connection).inspect_err(|failure| {
+        if settings.output == Output::Json && matches!(failure, Failure::Unreachable(_)) {
+            print_stopped_up(&settings.connection, failure);
+        }
+    })?;
     let asked = ask(&client).await;
     let nodes = config_nodes(&client, &asked).await;
     let rejected: Vec<(&ConfigNode, &RejectedDocument)> = nodes
@@ -54,6 +59,16 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
         }
     }
     judge(&asked)
+}
+
+/// The nodes of a stopped `up` appear in JSON like other nodes that do not answer.
+fn print_stopped_up(connection: &settings::Connection, failure: &Failure) {
+    if let Ok(Some(up)) = first_start::read(&connection.data) {
+        let nodes = up.nodes.iter();
+        let nodes =
+            nodes.map(|node| json!({ "address": node.client(), "error": failure.to_string() }));
+        print_json(&json!({ "nodes": nodes.collect::<Value>(), "rejected": [] }));
+    }
 }
 
 /// What the nodes of all roles report about their configuration. Only the control group's leader

@@ -143,3 +143,33 @@ fn items_are_found_as_people_write_addresses_and_each_command_answers_alike() {
     }
     assert!(up.stop().success());
 }
+
+#[test]
+fn commands_say_that_a_killed_up_is_not_running() {
+    let place = Place::new(9);
+    place.up(&[]).kill();
+    for command in [
+        "status",
+        "queue summary",
+        "config status",
+        "suppress list",
+        "log",
+    ] {
+        let out = place.ask(&command.split(' ').collect::<Vec<_>>());
+        let text = said(&out);
+        assert_eq!(out.status.code(), Some(3), "{command}: {text}");
+        assert!(
+            text.contains("is not running") && !text.contains("--pki"),
+            "{text}"
+        );
+    }
+    let json = place.ask(&["status", "-o", "json"]).stdout;
+    let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
+    assert!(json["nodes"][0]["error"].is_string(), "{json}");
+
+    // Without its lock file, a running `up` is still asked.
+    let _up = place.up(&[]);
+    std::fs::remove_file(place.data().join("LOCK")).unwrap();
+    let summary = place.ask(&["queue", "summary"]);
+    assert!(summary.status.success(), "{}", said(&summary));
+}
