@@ -19,9 +19,10 @@
 //! ```
 
 use std::borrow::Cow;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 // Its macros stand in place of the standard library's in all that follows.
 #[macro_use]
@@ -109,12 +110,31 @@ fn cli() -> Result<(Cli, Option<Plugin>), clap::Error> {
     let name = called.and_then(|path| path.file_stem());
     let is_plugin = name.is_some_and(|name| name == kubectl::PROGRAM);
     let command = match is_plugin {
-        true => Plugin::command(),
-        false => Cli::command(),
+        true => Plugin::command,
+        false => Cli::command,
     };
-    let matches = command.version(VERSION).try_get_matches()?;
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    let matches = parse(|| command().version(VERSION), &arguments)?;
     let plugin = is_plugin.then(|| Plugin::new(&matches)).transpose()?;
     Ok((Cli::from_arg_matches(&matches)?, plugin))
+}
+
+/// `queue` is both a node and the parent of subcommands, and clap validates a parent's variables
+/// even if a subcommand runs. Those may be meant for another role, like a list in POSTROAD_LISTEN.
+fn parse(
+    command: impl Fn() -> clap::Command,
+    arguments: &[OsString],
+) -> Result<ArgMatches, clap::Error> {
+    command().try_get_matches_from(arguments).or_else(|error| {
+        let without_variables = |queue: clap::Command| queue.mut_args(|flag| flag.env(None));
+        let command = command().mut_subcommand("queue", without_variables);
+        let has_subcommand = |matches: &ArgMatches| {
+            let queue = matches.subcommand_matches("queue");
+            queue.is_some_and(|queue| queue.subcommand().is_some())
+        };
+        let matches = command.try_get_matches_from(arguments).ok();
+        matches.filter(has_subcommand).ok_or(error)
+    })
 }
 
 /// Says what is wrong with the command line, which it quotes: a key may stand where its file's name belongs.

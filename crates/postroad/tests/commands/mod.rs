@@ -173,3 +173,20 @@ fn commands_say_that_a_killed_up_is_not_running() {
     let summary = place.ask(&["queue", "summary"]);
     assert!(summary.status.success(), "{}", said(&summary));
 }
+
+#[test]
+fn the_variables_of_a_node_do_not_concern_queue_commands() {
+    let place = Place::new(9);
+    for (name, value) in [
+        ("POSTROAD_LISTEN", "127.0.0.1:25,127.0.0.1:587"),
+        ("POSTROAD_NODE_ID", "edge-1"),
+    ] {
+        let run = |arguments| place.command(arguments).env(name, value).output().unwrap();
+        // It gets as far as the data directory, which a variable names too.
+        let summary = said(&run(&["queue", "summary"][..]));
+        let expected = format!("{} holds none", place.data().display());
+        assert!(summary.contains(&expected), "{summary}");
+        let node = said(&run(&["queue"][..]));
+        assert!(node.contains(&format!("invalid value '{value}'")), "{node}");
+    }
+}
