@@ -123,6 +123,7 @@ mod tests {
                 limits: SmartHostLimits::default(),
                 rewrites: Default::default(),
                 recipient_domains: Default::default(),
+                owner: None,
             };
             config.smart_host(host).target.tls
         };

@@ -36,16 +36,14 @@ pub(crate) struct Quota {
 
 impl Quota {
     /// `None`: it takes any number. The same login at the same host is one account, whatever the port.
+    /// Without a login, the pool and each tenant count separately.
     pub(crate) fn of(host: &SmartHost) -> Option<Quota> {
         let recipients = host.limits.recipients_per_day?;
         let login = host.login.as_ref();
         let credential = login.map_or("", |login| &*login.credential);
         let username = login.and_then(|login| login.username.as_deref());
-        let account = format!(
-            "{}\0{credential}\0{}",
-            host.target.host,
-            username.unwrap_or_default()
-        );
+        let username = username.or(host.limits_scope()).unwrap_or_default();
+        let account = format!("{}\0{credential}\0{username}", host.target.host);
         let name = sha256(account.as_bytes());
         let name: String = name[..NAME_OCTETS]
             .iter()
@@ -256,6 +254,7 @@ mod tests {
             },
             rewrites: Default::default(),
             recipient_domains: Default::default(),
+            owner: None,
         };
         let of = |name, port, credential| Quota::of(&host(name, port, credential)).unwrap();
         let own = of("smtp.test", 587, "shop/a");
@@ -263,5 +262,14 @@ mod tests {
         assert_ne!(own, of("smtp.test", 587, "shop/b"));
         assert_ne!(own, of("other.test", 587, "shop/a"));
         assert_eq!(own.account.len(), 2 * NAME_OCTETS);
+        let without_login = |owner: Option<&str>| {
+            Quota::of(&SmartHost {
+                login: None,
+                owner: owner.map(Into::into),
+                ..host("smtp.test", 25, "")
+            })
+        };
+        assert_ne!(without_login(None), without_login(Some("a")));
+        assert_ne!(without_login(Some("b")), without_login(Some("a")));
     }
 }

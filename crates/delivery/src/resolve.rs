@@ -248,6 +248,7 @@ fn without_login(target: Target) -> SmartHost {
         limits: SmartHostLimits::default(),
         rewrites: Default::default(),
         recipient_domains: Default::default(),
+        owner: None,
     }
 }
 

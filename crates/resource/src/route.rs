@@ -23,6 +23,16 @@ pub struct SmartHost {
     pub rewrites: Arc<[Arc<str>]>,
     /// Domains and wildcards whose mail goes there; empty: those that no host names.
     pub recipient_domains: Arc<[Arc<str>]>,
+    /// The tenant whose RelayDomain declares it; `None` for a smart host of the pool.
+    pub owner: Option<Arc<str>>,
+}
+
+impl SmartHost {
+    /// The tenant to add to a key under which this host's limits are counted, so that tenants
+    /// never share one. `None` with a login, whose credential already names a namespace.
+    pub fn limits_scope(&self) -> Option<&str> {
+        self.owner.as_deref().filter(|_| self.login.is_none())
+    }
 }
 
 /// What a smart host takes from all delivery nodes together.

@@ -116,6 +116,7 @@ pub(crate) fn parse(
         },
         recipient_domains: domains.into(),
         rewrites: known.rewrites.iter().map(|name| (*name).into()).collect(),
+        owner: None,
     })
 }
 
@@ -262,7 +263,7 @@ pub(crate) fn body(host: &SmartHost) -> SmartHostBody {
     }
 }
 
-/// What a node makes of it.
+/// Decodes a smart host of a RelayDomain in `namespace`.
 ///
 /// # Errors
 /// It cannot be used, and why.
@@ -293,5 +294,6 @@ pub(crate) fn of_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost,
         },
         recipient_domains: body.recipient_domains.into_iter().map(Arc::from).collect(),
         rewrites: body.rewrites.into_iter().map(Arc::from).collect(),
+        owner: Some(namespace.into()),
     })
 }

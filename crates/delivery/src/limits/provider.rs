@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use lease::Lane;
 use pacing::RATE_SPAN;
-use resource::SmartHost;
+use resource::{SmartHost, Target, TlsPolicy};
 
 use super::flow::{Capacity, Flow};
 use crate::mutex::lock;
@@ -51,10 +51,21 @@ fn account(host: &SmartHost) -> String {
     let credential = login.map_or("", |login| &login.credential);
     let username = login.and_then(|login| login.username.as_deref());
     let (target, username) = (&host.target, username.unwrap_or_default());
-    format!("{} {} {credential} {username}", target.host, target.port)
+    let mut account = format!("{} {} {credential} {username}", target.host, target.port);
+    account.extend(host.limits_scope());
+    account
 }
 
-/// Each account at a smart host has limits of its own.
+/// Includes how the server is spoken to. A refusal caused by one tenant's TLS or LMTP setting
+/// must not slow down another tenant's mail to the same server.
+fn server(target: &Target) -> String {
+    match (target.tls, target.lmtp) {
+        (TlsPolicy::Opportunistic, false) => target.to_string(),
+        (tls, lmtp) => format!("{target} {tls:?} {lmtp}"),
+    }
+}
+
+/// Each account at a smart host has limits of its own, and so has each tenant without a login.
 pub(super) fn smart_host_key(host: &SmartHost) -> String {
     tagged(&host.target.host.to_string(), &account(host))
 }
@@ -68,7 +79,7 @@ pub(super) fn key(via: &RouteKey) -> Arc<str> {
         },
         RouteKey::Fixed(targets) => (
             targets.first().map(|target| target.host.to_string()),
-            targets.iter().map(ToString::to_string).collect(),
+            targets.iter().map(server).collect(),
         ),
         RouteKey::SmartHosts(hosts) => (
             hosts.first().map(|host| host.target.host.to_string()),
@@ -172,5 +183,25 @@ impl Provider {
             !of_tenant.is_empty()
         });
         flows.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_with_different_settings_are_throttled_separately() {
+        let key_of = |tls, lmtp| {
+            key(&RouteKey::Fixed(vec![Target {
+                host: resource::Host::Name("mail.test".into()),
+                port: 25,
+                tls,
+                lmtp,
+            }]))
+        };
+        let usual = key_of(TlsPolicy::Opportunistic, false);
+        assert_ne!(usual, key_of(TlsPolicy::Off, false));
+        assert_ne!(usual, key_of(TlsPolicy::Opportunistic, true));
     }
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use pacing::{LONG_PAUSE, hourly, millis};
 use proto::v1;
-use resource::Catalog;
 use resource::pacing::{Pacing, SharedLimits};
+use resource::{Catalog, SmartHost};
 
 use super::provider::{Provider, smart_host_key};
 use crate::resolve::RouteKey;
@@ -86,6 +86,16 @@ fn limit(key: String, field: String, limits: SharedLimits) -> Option<v1::SharedL
         per_hour: limits.per_hour,
         is_wide: false,
     })
+}
+
+/// Where a smart host's limits are set. Metrics use the text up to the first comma as a label.
+fn smart_host_field(host: &SmartHost) -> String {
+    let place = match &host.owner {
+        Some(tenant) => format!("a RelayDomain of tenant {tenant}"),
+        None => "the DeliveryPool".to_owned(),
+    };
+    let target = &host.target;
+    format!("limits of the smart host, or those of its provider; entry {target} in {place}")
 }
 
 impl Rules {
@@ -224,7 +234,7 @@ impl Rules {
         // Mail may go to any of the smart hosts, so it keeps to the limits of all.
         let smart_hosts = via.smart_hosts().iter().map(|host| v1::SharedLimit {
             key: format!("smart host {}", smart_host_key(host)),
-            field: "limits of the smart host, or those of its provider".to_owned(),
+            field: smart_host_field(host),
             connections: host.limits.connections.unwrap_or(0),
             per_second: host.limits.messages_per_second.unwrap_or(0),
             per_minute: host.limits.messages_per_minute.unwrap_or(0),

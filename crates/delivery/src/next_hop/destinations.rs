@@ -58,7 +58,10 @@ impl NextHopQueue {
         };
         seen.used = now;
         seen.items = seen.items.saturating_add(1);
-        let news = seen.announced != wanted && seen.items >= ITEMS_NOTABLE;
+        // Trouble with one tenant's own smart host must not shrink the window of the others.
+        let is_of_tenant = self.via.smart_hosts().iter().any(|one| one.owner.is_some());
+        let differs = wanted > seen.announced || wanted < seen.announced && !is_of_tenant;
+        let news = differs && seen.items >= ITEMS_NOTABLE;
         news.then(|| seen.announced = wanted).map(|()| wanted)
     }
 

@@ -77,6 +77,7 @@ fn one_connection_finds_out_whether_a_login_is_taken() {
         },
         rewrites: Default::default(),
         recipient_domains: Default::default(),
+        owner: None,
     };
     let next_hop = NextHopQueue::new(
         RouteKey::SmartHosts(vec![host]),

@@ -2,7 +2,7 @@
 
 use proto::v1::Verdict::{Deferred, Delivered};
 
-use crate::support::remote::Action;
+use crate::support::remote::{Action, say};
 use crate::support::{World, verdicts};
 
 const BODY: &str = "From: <ann@shop.example>\r\n\r\nbody\r\n";
@@ -71,5 +71,58 @@ async fn recipients_beyond_the_daily_limit_go_to_the_second_host() {
     assert_eq!(first[0].to, ["a@d.test", "b@d.test"]);
     assert_eq!(second[0].to, ["c@d.test"]);
     assert_eq!(second[1].to, ["d@d.test"]);
+    node.leave().await;
+}
+
+/// The pool and the tenant `default` name the same server, each with its own `limits`.
+fn shared_host(of_pool: &str, of_tenant: &str) -> String {
+    let own = format!("tls: Opportunistic, limits: {{{of_tenant}}}");
+    format!(
+        "{}---\napiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: out}}\n\
+         spec: {{egress: {{smartHosts: [{{host: one.test, port: PORT, tls: Opportunistic, \
+         limits: {{{of_pool}}}}}]}}}}\n",
+        OWN_PROVIDER.replace("tls: Opportunistic", &own)
+    )
+}
+
+async fn assert_another_tenant_is_delivered(world: &World) {
+    for _ in 0..3 {
+        let id = world.queue.append_with("d.test", &["x"], BODY, |handout| {
+            handout.message.as_mut().unwrap().tenant = "other".into();
+        });
+        assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
+    }
+}
+
+#[tokio::test]
+async fn a_tenants_rate_for_a_shared_smart_host_limits_only_its_own_mail() {
+    let mut world = World::new().await;
+    world.declare(&shared_host("messagesPerSecond: 100", "messagesPerHour: 1"));
+    let host = world.remote("one.test", good).await;
+    let node = world.node(world.config()).await;
+    let first = world.queue.append("d.test", &["first"], BODY);
+    assert_eq!(verdicts(&world.queue.results(first, 0).await), [Delivered]);
+    world.queue.append("d.test", &["second"], BODY);
+    assert_another_tenant_is_delivered(&world).await;
+    assert_eq!(host.taken().len(), 4);
+    node.leave().await;
+}
+
+#[tokio::test]
+async fn a_pause_at_a_tenants_own_smart_host_stops_nobody_else() {
+    let mut world = World::new().await;
+    let rule = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: relay}\n\
+                spec: {access: {networks: [10.0.0.0/8]}, \
+                pacing: {replies: [{name: busy, text: [busy], action: PauseProvider}]}}\n";
+    world.declare(&format!("{}---\n{rule}", shared_host("", "")));
+    let refuses_first = |verb: &str, seen| match (verb, seen) {
+        ("MAIL", 0) => say("451 4.7.0 busy"),
+        _ => Action::Good,
+    };
+    let _host = world.remote("one.test", refuses_first).await;
+    let node = world.node(world.config()).await;
+    let id = world.queue.append("d.test", &["first"], BODY);
+    assert_eq!(verdicts(&world.queue.results(id, 0).await), [Deferred]);
+    assert_another_tenant_is_delivered(&world).await;
     node.leave().await;
 }

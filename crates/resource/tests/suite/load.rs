@@ -154,6 +154,7 @@ fn routes_are_targets_then_smart_host_then_mx() {
         Route::SmartHosts(
             [SmartHost {
                 recipient_domains: Default::default(),
+                owner: None,
                 target: Target {
                     host: Host::Ip(ip("192.0.2.9")),
                     port: 25,
