@@ -65,6 +65,7 @@ mod provider;
 mod reach;
 mod recipients;
 mod reply_rule;
+mod reply_text;
 mod report_domains;
 mod retired;
 mod return_path;

@@ -17,7 +17,7 @@ use crate::kind::relay_cluster::pacing::encode::pacing_body;
 use crate::lenient;
 use crate::node::Node;
 pub use crate::reply_rule::ReplyRule;
-use crate::reply_rule::searchable;
+use crate::reply_text::{ReplyText, forms_of};
 pub use crate::shared_limits::SharedLimits;
 
 static BUILT_IN: LazyLock<Pacing> = LazyLock::new(|| {
@@ -65,6 +65,10 @@ impl Default for TenantPacing {
     }
 }
 
+/// Names of one transaction that would match a rule if a reply repeated them. Usually none.
+#[derive(Clone, Debug, Default)]
+pub struct EchoedNames(Vec<String>);
+
 /// The providers, tenants and reply rules in force. The default has the built-in ones. It is cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pacing {
@@ -107,9 +111,32 @@ impl Pacing {
     }
 
     /// The first rule that a reply matches; only 4xx and 5xx match any. `provider`: the name of the next hop's, if it has a known one.
-    /// Of `text` the first 4 KiB are searched, without the mail addresses in it.
+    /// The first 4 KiB of `text` are searched, without addresses, host names and URLs.
     pub fn rule(
         &self,
+        provider: Option<&str>,
+        code: u16,
+        enhanced: Option<EnhancedCode>,
+        text: &str,
+    ) -> Option<&ReplyRule> {
+        self.rule_ignoring(&EchoedNames::default(), provider, code, enhanced, text)
+    }
+
+    /// Prepares a transaction's addresses and host names for [`Pacing::rule_ignoring`].
+    pub fn echoed_names<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> EchoedNames {
+        let mut forms: Vec<String> = names.into_iter().flat_map(forms_of).collect();
+        // Longest first, so that a short name cannot break up one that contains it.
+        forms.sort_unstable_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
+        forms.dedup();
+        forms.retain(|form| self.rules.iter().any(|rule| rule.has_phrase_in(form)));
+        EchoedNames(forms)
+    }
+
+    /// Like [`Pacing::rule`], but also ignores `names` where nothing marks them as names, as in
+    /// `450 mailbox throttle is locked`.
+    pub fn rule_ignoring(
+        &self,
+        names: &EchoedNames,
         provider: Option<&str>,
         code: u16,
         enhanced: Option<EnhancedCode>,
@@ -118,9 +145,22 @@ impl Pacing {
         if !(400..600).contains(&code) {
             return None;
         }
-        let text = searchable(text);
-        let mut rules = self.rules.iter();
-        rules.find(|rule| rule.matches_codes(provider, code, enhanced) && rule.matches_text(&text))
+        let find = |names: &[String]| {
+            let text = ReplyText::new(text, names);
+            let mut rules = self.rules.iter();
+            rules.find(|one| one.matches_codes(provider, code, enhanced) && one.matches_text(&text))
+        };
+        let found = find(&[])?;
+        if names.0.is_empty() {
+            return Some(found);
+        }
+        // A rule about one message or sender shields the provider from broader rules after it. A
+        // sender named `spf` must not lift that by having the word removed from a real reply.
+        let is_shield = !matches!(
+            found.action,
+            ReplyAction::SlowDown | ReplyAction::FewerConnections | ReplyAction::PauseProvider
+        );
+        find(&names.0).filter(|rule| !is_shield || rule.name == found.name)
     }
 
     /// All rules, in the order in which they are tried.

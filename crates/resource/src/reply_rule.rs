@@ -7,9 +7,8 @@ use mail::EnhancedCode;
 
 use crate::document::ReplyRuleBody;
 use crate::kind::ReplyAction;
+use crate::reply_text::{ReplyText, contains_name, folded};
 
-/// Octets of a reply's text that are searched: eight full lines. The next hop chooses the length, and each rule reads the text.
-const SEARCHED_OCTETS_MAX: usize = 4 << 10;
 /// Characters of a rule's phrase: a long sentence.
 const PHRASE_CHARACTERS_MAX: usize = 200;
 /// Default pause of a provider or a sender: as long as the default wait after a first deferral.
@@ -31,7 +30,14 @@ pub struct ReplyRule {
     provider: Option<Arc<str>>,
     codes: Arc<[CodePattern]>,
     enhanced: Arc<[CodePattern]>,
-    phrases: Arc<[String]>,
+    phrases: Arc<[Phrase]>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Phrase {
+    text: String,
+    /// It spells out a host name or URL, like `spamhaus.org`, so names are searched for it too.
+    has_name: bool,
 }
 
 impl ReplyRule {
@@ -43,6 +49,10 @@ impl ReplyRule {
         let codes = codes.map(CodePattern::of_reply_code);
         let enhanced = body.enhanced.iter().map(String::as_str);
         let enhanced = enhanced.map(CodePattern::of_enhanced_code);
+        let phrases = body.text.iter().map(|text| Phrase {
+            text: text.clone(),
+            has_name: contains_name(text),
+        });
         Ok(ReplyRule {
             name: body.name.as_str().into(),
             action,
@@ -55,7 +65,7 @@ impl ReplyRule {
             provider: (!body.provider.is_empty()).then(|| body.provider.as_str().into()),
             codes: codes.collect::<Result<_, String>>()?,
             enhanced: enhanced.collect::<Result<_, String>>()?,
-            phrases: body.text.as_slice().into(),
+            phrases: phrases.collect(),
         })
     }
 
@@ -76,9 +86,15 @@ impl ReplyRule {
             && is_in(&self.enhanced, enhanced)
     }
 
-    /// The text, as [`searchable`] gives it, meets the rule's condition.
-    pub(crate) fn matches_text(&self, text: &str) -> bool {
-        self.phrases.is_empty() || self.phrases.iter().any(|one| text.contains(one.as_str()))
+    /// The text meets the rule's condition.
+    pub(crate) fn matches_text(&self, text: &ReplyText) -> bool {
+        let is_found = |one: &Phrase| text.searchable(one.has_name).contains(&one.text);
+        self.phrases.is_empty() || self.phrases.iter().any(is_found)
+    }
+
+    /// One of the rule's phrases is a part of `name`, which is in lower case.
+    pub(crate) fn has_phrase_in(&self, name: &str) -> bool {
+        self.phrases.iter().any(|one| name.contains(&one.text))
     }
 }
 
@@ -189,55 +205,4 @@ pub(crate) fn parse_phrase(text: &str) -> Result<String, String> {
         )),
         false => Ok(phrase),
     }
-}
-
-/// A reply's text as phrases are searched in it: folded, and with a bare `@` for each mail address. Senders choose the addresses that a
-/// reply repeats, and could otherwise pause a provider for everybody.
-pub(crate) fn searchable(text: &str) -> String {
-    let mut head = &text[..text.floor_char_boundary(SEARCHED_OCTETS_MAX)];
-    if head.len() < text.len() {
-        // The word that was cut may be the beginning of an address.
-        head = head.trim_end_matches(is_of_local_part);
-    }
-    let head = folded(head);
-    let mut parts = head.split('@');
-    let mut out = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let rest = part.trim_start_matches(is_of_domain);
-        let begin = start_of_local_part(&out, rest.starts_with('>'));
-        out.truncate(begin);
-        out.push('@');
-        out.push_str(rest);
-    }
-    out
-}
-
-/// Where the local part begins that `before` ends with. In quotes it may have spaces, and some servers repeat it without the quotes
-/// between angle brackets.
-fn start_of_local_part(before: &str, in_brackets: bool) -> usize {
-    let bracket = before.rfind(['<', '>']);
-    let bracket = bracket.filter(|&at| in_brackets && before[at..].starts_with('<'));
-    let quote = before.strip_suffix('"').and_then(|inner| {
-        let mut quotes = inner.rmatch_indices('"').map(|(at, _)| at);
-        quotes.find(|&at| !inner[..at].ends_with('\\'))
-    });
-    let plain = before.trim_end_matches(is_of_local_part).len();
-    [bracket, quote]
-        .into_iter()
-        .flatten()
-        .fold(plain, usize::min)
-}
-
-fn is_of_local_part(c: char) -> bool {
-    !c.is_whitespace() && !"<>()[],;:\"@".contains(c)
-}
-
-fn is_of_domain(c: char) -> bool {
-    c.is_alphanumeric() || "-._".contains(c)
-}
-
-/// In lower case, with one space for each line break or run of spaces.
-fn folded(text: &str) -> String {
-    let words: Vec<&str> = text.split_whitespace().collect();
-    words.join(" ").to_lowercase()
 }

@@ -36,7 +36,7 @@ impl Worker {
         let logged_out = logged_in && attempt::wants_login(outcome);
         self.again |= logged_out;
         let outcome = believed.as_ref().unwrap_or(outcome);
-        let ruling = self.heed(&work, outcome).filter(|_| stopped.is_none());
+        let ruling = self.heed(&work, outcome, hop).filter(|_| stopped.is_none());
         let is_ruled = self.is_slowed || ruling.as_ref().is_some_and(|ruling| ruling.is_final());
         let is_lost = doubted || logged_out || attempt::may_go_elsewhere(outcome);
         let left = work.left_over(outcome);

@@ -3,7 +3,7 @@
 use events::Reason;
 use mail::EnhancedCode;
 use proto::v1;
-use resource::pacing::{ReplyAction, ReplyRule};
+use resource::pacing::{EchoedNames, ReplyAction, ReplyRule};
 use smtp::client::{Outcome, Stage, Verdict};
 
 use super::{Parts, Worker};
@@ -74,12 +74,16 @@ impl Ruling {
 
 impl Worker {
     /// Applies the rules to the refusals of a transaction.
-    pub(super) fn heed(&mut self, work: &Work, outcome: &Outcome) -> Option<Ruling> {
+    pub(super) fn heed(&mut self, work: &Work, outcome: &Outcome, hop: &Hop) -> Option<Ruling> {
         let each = work.handout.recipients.iter().zip(&outcome.recipients);
         let mut refused = each
             .filter(|(_, one)| one.verdict != Verdict::Delivered && !one.ambiguous)
             .peekable();
         refused.peek()?;
+        let sender = work.handout.message.iter().map(|one| &*one.return_path);
+        let recipients = work.handout.recipients.iter().map(|one| &*one.address);
+        let names = sender.chain(recipients).chain([&*hop.host]);
+        let names = self.parts.limits.rules().pacing.echoed_names(names);
         let mut ruling = Vec::new();
         // A host that took the message for somebody has no quarrel with the pace.
         let mut is_heeded = attempt::is_taken(outcome);
@@ -87,7 +91,7 @@ impl Worker {
             let Some(reply) = &refusal.reply else {
                 continue;
             };
-            let Some(rule) = self.rule(reply.code, reply.enhanced, &reply.text) else {
+            let Some(rule) = self.rule(&names, reply.code, reply.enhanced, &reply.text) else {
                 continue;
             };
             if !is_heeded {
@@ -119,9 +123,11 @@ impl Worker {
     /// The same where no session came about. Nobody's mail was offered.
     pub(super) fn heed_refusal(&mut self, failure: &v1::RecipientResult) -> Heeded {
         let (code, enhanced) = (failure.code as u16, EnhancedCode::parse(&failure.enhanced));
+        let host = [&*failure.remote_host];
+        let names = self.parts.limits.rules().pacing.echoed_names(host);
         // A refused login is known without a connection, and says nothing of the pace.
         let rule = self
-            .rule(code, enhanced, &failure.text)
+            .rule(&names, code, enhanced, &failure.text)
             .filter(|_| !failure.never_reached);
         match rule {
             Some(rule) => self.signal(&rule, ("", ""), &format!("{code} {}", failure.text)),
@@ -148,10 +154,18 @@ impl Worker {
         }
     }
 
-    fn rule(&self, code: u16, enhanced: Option<EnhancedCode>, text: &str) -> Option<ReplyRule> {
+    fn rule(
+        &self,
+        names: &EchoedNames,
+        code: u16,
+        enhanced: Option<EnhancedCode>,
+        text: &str,
+    ) -> Option<ReplyRule> {
         let pacing = &self.parts.limits.rules().pacing;
         let provider = self.next_hop.via.provider();
-        let rule = pacing.rule(provider, code, enhanced, text)?.clone();
+        let rule = pacing
+            .rule_ignoring(names, provider, code, enhanced, text)?
+            .clone();
         let provider = &self.next_hop.provider;
         let name = if provider.is_named {
             provider.name()

@@ -198,6 +198,21 @@ async fn declared_rules_overrule_whether_mail_is_returned() {
 }
 
 #[tokio::test]
+async fn a_local_part_that_a_reply_repeats_matches_no_rule() {
+    let mut world = World::new().await;
+    let rules = "[{name: never, text: [closed], action: Return}]";
+    declare(&mut world, &format!("{{replies: {rules}}}"));
+    let refuses = at("RCPT", "450 4.3.0 mailbox closed is locked");
+    let _host = world.domain("d.test", refuses).await;
+    let node = world.node(world.config()).await;
+    for (recipient, expected) in [("closed", Deferred), ("ann", Failed)] {
+        let id = world.queue.append("d.test", &[recipient], BODY);
+        assert_eq!(verdicts(&world.queue.results(id, 0).await), [expected]);
+    }
+    node.leave().await;
+}
+
+#[tokio::test]
 async fn a_deferral_is_offered_to_one_more_host_at_first_and_to_all_later() {
     let mut world = World::new().await;
     world.mx(

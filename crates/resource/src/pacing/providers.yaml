@@ -254,7 +254,7 @@ replies:
   - name: comcast-unauthenticated
     provider: comcast
     codes: ["4xx"]
-    text: ["RL000020"]
+    text: ["RL000020", "smtp-error-codes.php#RL000020"]
     action: RetryLater
   - name: comcast-rate
     provider: comcast

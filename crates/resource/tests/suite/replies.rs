@@ -1,6 +1,6 @@
 //! Reply rules: which replies match the built-in and the declared ones.
 
-use mail::ReplyParser;
+use mail::{EnhancedCode, ReplyParser};
 use proptest::prelude::*;
 use resource::pacing::{Pacing, ReplyAction};
 
@@ -136,6 +136,87 @@ fn phrases_are_found_across_lines_and_never_in_addresses() {
         let found = pacing.rule(None, 450, None, text);
         assert_eq!(found.is_some(), matches, "{text}");
     }
+}
+
+#[test]
+fn host_names_and_urls_match_no_rule() {
+    let pacing = Pacing::default();
+    for text in [
+        "fullthrottle.example: domain not found",
+        "mx.Rate-Limit.example. is busy",
+        "cannot resolve [throttle.example]",
+        "helo=throttle.example, try later",
+        "cannot resolve throttle.xn--p1ai",
+        "cannot resolve throttlé.рф",
+        "<throttle>: try later",
+        "listed: https://x.example/a?b=throttle",
+        "listed: http://192.0.2.1/ratelimit",
+        "listed: x.example:8080/throttle",
+        "listed: throttle[.]example",
+    ] {
+        assert_eq!(rule(&pacing, None, &format!("450 {text}")), None, "{text}");
+    }
+    for text in [
+        "fullthrottle.example: throttled.",
+        "throttled...try later",
+        "throttled(mx.example)",
+        "mx.example:throttled",
+        "throttled,https://x.example/help",
+        "192.0.2.1 throttled/deferred",
+    ] {
+        let found = rule(&pacing, None, &format!("450 {text}"));
+        assert_eq!(found, Some("too-fast"), "{text}");
+    }
+}
+
+#[test]
+fn a_phrase_that_spells_out_a_name_finds_it_outside_the_envelope() {
+    let pacing = only("{name: a, text: [spamhaus.org], action: SlowDown}").unwrap();
+    let text = "listed at zen.spamhaus.org";
+    assert!(pacing.rule(None, 450, None, text).is_some());
+    let names = pacing.echoed_names(["ann@zen.spamhaus.org"]);
+    assert!(
+        pacing
+            .rule_ignoring(&names, None, 450, None, text)
+            .is_none()
+    );
+}
+
+#[test]
+fn bare_names_of_the_transaction_match_no_rule_and_hide_no_real_reply() {
+    let pacing = Pacing::default();
+    for (name, text, expected) in [
+        ("Throttle@x.example", "mailbox throttle is locked", None),
+        ("ann+throttle@x.example", "no folder throttle", None),
+        (r#""slow down"@x.example"#, "slow down... is locked", None),
+        (
+            r#""too fast a"@x.example"#,
+            "too fast a@x.example: no",
+            None,
+        ),
+        ("throttle", "throttle is starting", None),
+        ("throttle@x.example", "throttled", Some("too-fast")),
+        ("rate@x.example", "rate limit reached", Some("too-fast")),
+        ("ann@throttled.example", "throttled", Some("too-fast")),
+        ("spf@x.example", "rate limited: SPF failed", None),
+    ] {
+        let names = pacing.echoed_names([name]);
+        let found = pacing.rule_ignoring(&names, None, 450, None, text);
+        assert_eq!(found.map(|rule| &*rule.name), expected, "{name}: {text}");
+    }
+}
+
+#[test]
+fn a_local_part_cannot_turn_a_senders_pause_into_a_providers() {
+    let pacing = Pacing::default();
+    let text = "unusual rate of mail from your DKIM domain";
+    let action = |sender: &str| {
+        let (names, enhanced) = (pacing.echoed_names([sender]), EnhancedCode::parse("4.7.28"));
+        let found = pacing.rule_ignoring(&names, Some("gmail"), 421, enhanced, text);
+        found.map(|rule| rule.action)
+    };
+    assert_eq!(action("ann@x.example"), Some(ReplyAction::PauseSender));
+    assert_eq!(action(r#""your dkim domain"@x.example"#), None);
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub enum About {
 impl About {
     /// What a reply that is no success is about.
     pub fn of(reply: &Reply, stage: Stage, hop: NextHop) -> About {
-        let words = ReplyText::of(&reply.text);
+        let words = ReplyText::of(&reply.text, stage);
         let mut rules = RULES.iter();
         let rule = rules.find(|rule| rule.matches(stage, reply, &words, hop));
         rule.map_or(About::Message, |rule| rule.about)
@@ -121,21 +121,29 @@ impl ReplyText {
     /// Stands for any IP address, also in the table.
     const IP: &'static str = "192.0.2.1";
 
-    fn of(text: &str) -> ReplyText {
+    fn of(text: &str, stage: Stage) -> ReplyText {
         let text = text[..text.floor_char_boundary(TEXT_BYTES_READ)].to_ascii_lowercase();
+        let text = without_local_parts(&text);
+        // Once the server has seen the content, a URL in its reply may be the sender's.
+        let has_content = matches!(stage, Stage::Body | Stage::FinalDot);
         let mut words = String::from(" ");
         let mut add = |word: &str| {
             words.push_str(word);
             words.push(' ');
         };
-        let parts = text.split(|c: char| c.is_whitespace() || matches!(c, '/' | ',' | ';'));
-        for part in parts.filter(|part| !part.contains(['@', '='])) {
+        let tokens = text.split(|c: char| c.is_whitespace() || matches!(c, ',' | ';'));
+        let tokens = tokens.filter(|token| !token.contains('@'));
+        let parts = tokens.flat_map(|token| {
+            let is_link = has_content && is_url(token);
+            token.split('/').map(move |part| (part, is_link))
+        });
+        for (part, is_link) in parts.filter(|(part, _)| !part.contains('=')) {
             for piece in part.split(['[', ']', '<', '>', '(', ')', '"']) {
                 let piece = piece.trim_end_matches(['.', ':', '!', '?', '\'']);
                 let address = piece.strip_prefix("ipv6:").unwrap_or(piece);
                 if address.parse::<IpAddr>().is_ok() {
                     add(ReplyText::IP);
-                } else if !piece.contains('.') || piece.starts_with(EXCHANGE) {
+                } else if !is_link && (!piece.contains('.') || piece.starts_with(EXCHANGE)) {
                     let plain = piece.split(|c: char| !c.is_alphanumeric() && c != '\'');
                     plain.filter(|word| !word.is_empty()).for_each(&mut add);
                 }
@@ -152,6 +160,38 @@ impl ReplyText {
         let mut found = self.0.match_indices(phrase);
         found.any(|(at, _)| stands_alone(at))
     }
+}
+
+fn is_url(token: &str) -> bool {
+    let host = token.split_once('/').map(|(host, _)| host);
+    token.contains("://") || host.is_some_and(|host| host.contains('.'))
+}
+
+/// Removes local parts that do not form one word with their `@`: quoted ones, and whatever stands
+/// between `<` and `>`, except a client's address as in `<host[192.0.2.1]>`.
+fn without_local_parts(text: &str) -> String {
+    let mut unquoted = String::with_capacity(text.len());
+    for part in text.split_inclusive("\"@") {
+        let Some(before) = part.strip_suffix("\"@") else {
+            unquoted.push_str(part);
+            break;
+        };
+        let mut quotes = before.rmatch_indices('"').map(|(at, _)| at);
+        let open = quotes.find(|&at| !before[..at].ends_with('\\'));
+        unquoted.extend([&before[..open.unwrap_or(0)], "@"]);
+    }
+    let is_client = |inner: &str| {
+        !inner.contains('@') && (inner.ends_with(']') || inner.trim().parse::<IpAddr>().is_ok())
+    };
+    let mut out = String::with_capacity(unquoted.len());
+    for part in unquoted.split_inclusive('>') {
+        let bracketed = part.strip_suffix('>').and_then(|it| it.rsplit_once('<'));
+        match bracketed {
+            Some((before, inner)) if !is_client(inner) => out.extend([before, " "]),
+            _ => out.push_str(part),
+        }
+    }
+    out
 }
 
 #[cfg(test)]

@@ -88,7 +88,7 @@ pub fn reason(code: u16, enhanced: &str, text: &str) -> Reason {
 
 /// The class of a reply that is no success.
 pub fn reason_of(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
-    let words = ReplyText::of(&reply.text);
+    let words = ReplyText::of(&reply.text, stage);
     let says = |phrases: &[&str]| phrases.iter().any(|phrase| words.say(phrase));
     let rule = RULES
         .iter()

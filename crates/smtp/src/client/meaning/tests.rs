@@ -400,9 +400,27 @@ fn a_verdict_is_one_whatever_words_are_in_it() {
 }
 
 #[test]
+fn local_parts_and_links_of_the_sender_decide_nothing() {
+    for (stage, line) in [
+        (Stage::Rcpt, r#"550 "too many connections a"@x.test: no"#),
+        (Stage::Rcpt, r#"550 <"a@b your ip blocked c"@x.test>: no"#),
+        (Stage::Rcpt, "550 <too many connections a@x.test>: no"),
+        (Stage::Rcpt, "550 too/many/connections/a@x.test: no"),
+        (Stage::Rcpt, "550 <starttls>: no"),
+        (
+            Stage::FinalDot,
+            "554 bad link http://x.test/your/ip/blocked",
+        ),
+        (Stage::FinalDot, "554 bad link x.test/starttls"),
+    ] {
+        check(&[(BOTH, stage, line, About::Message)]);
+    }
+}
+
+#[test]
 fn a_long_text_costs_little_and_cuts_no_character() {
     let text = format!("550 {}", "ü".repeat(2 * TEXT_BYTES_READ));
-    assert!(ReplyText::of(&reply(&text).text).0.len() <= TEXT_BYTES_READ + 2);
+    assert!(ReplyText::of(&reply(&text).text, Stage::Rcpt).0.len() <= TEXT_BYTES_READ + 2);
 }
 
 #[test]

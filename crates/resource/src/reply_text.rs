@@ -1,0 +1,165 @@
+//! The part of a reply's text that reply rules search.
+//!
+//! Replies repeat addresses, host names and URLs that a sender chose. If these were searched, one
+//! message could pause a provider for everybody. Each is replaced by `@`, which no phrase contains.
+
+/// Bytes of a reply that are searched: eight full lines. The next hop chooses the length, and each
+/// rule reads the text.
+const SEARCHED_BYTES_MAX: usize = 4 << 10;
+/// Stands for an echoed name. It is a letter, so that an address or host name around it is still
+/// recognised, and in upper case, so that no phrase contains it.
+const PLACEHOLDER: char = 'X';
+
+/// A reply's text in lower case, with single spaces.
+pub(crate) struct ReplyText {
+    without_addresses: String,
+    without_names: String,
+}
+
+impl ReplyText {
+    /// `echoed` lists further names to remove, in the form that [`folded`] returns.
+    pub(crate) fn new(text: &str, echoed: &[String]) -> ReplyText {
+        let mut head = &text[..text.floor_char_boundary(SEARCHED_BYTES_MAX)];
+        if head.len() < text.len() {
+            // The word that was cut may be the beginning of an address.
+            head = head.trim_end_matches(is_of_local_part);
+        }
+        let mut text = folded(head);
+        for name in echoed {
+            text = without_word(&text, name);
+        }
+        let without_addresses = without_addresses(&text);
+        ReplyText {
+            without_names: without_names(&without_addresses),
+            without_addresses,
+        }
+    }
+
+    /// The text without addresses, and without host names and URLs unless `with_names` is set.
+    pub(crate) fn searchable(&self, with_names: bool) -> &str {
+        if with_names {
+            &self.without_addresses
+        } else {
+            &self.without_names
+        }
+    }
+}
+
+/// The text contains a host name, a URL or something in angle brackets.
+pub(crate) fn contains_name(text: &str) -> bool {
+    without_names(text) != text
+}
+
+/// The forms in which a server may repeat an address or a host name: the domain, and the local
+/// part as written, unquoted, and split at the `+` of a subaddress.
+pub(crate) fn forms_of(name: &str) -> Vec<String> {
+    let (local, domain) = name.rsplit_once('@').unwrap_or(("", name));
+    let unquoted = local.replace(['"', '\\'], "");
+    let (user, detail) = unquoted.split_once('+').unwrap_or_default();
+    let forms = [domain, local, &unquoted, user, detail].map(folded);
+    forms.into_iter().filter(|form| !form.is_empty()).collect()
+}
+
+/// Replaces `word` by [`PLACEHOLDER`] wherever it is not part of a longer word.
+fn without_word(text: &str, word: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    let mut copied = 0;
+    for (at, _) in text.match_indices(word) {
+        let end = at + word.len();
+        let is_inside = text[..at].ends_with(char::is_alphanumeric)
+            || text[end..].starts_with(char::is_alphanumeric);
+        if !is_inside {
+            out.push_str(&text[copied..at]);
+            out.push(PLACEHOLDER);
+            copied = end;
+        }
+    }
+    out + &text[copied..]
+}
+
+fn without_addresses(text: &str) -> String {
+    let mut parts = text.split('@');
+    let mut out = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(is_of_domain);
+        let begin = start_of_local_part(&out, rest.starts_with('>'));
+        out.truncate(begin);
+        out.push('@');
+        out.push_str(rest);
+    }
+    out
+}
+
+fn without_names(text: &str) -> String {
+    // Spam filters write `example[.]com` so that nobody follows the link.
+    let text = without_brackets(text).replace("[.]", ".");
+    let words: Vec<String> = text.split(' ').map(word_without_names).collect();
+    words.join(" ")
+}
+
+/// Servers put local parts, client names and message ids between `<` and `>`.
+fn without_brackets(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for part in text.split_inclusive('>') {
+        match part.rfind('<').filter(|_| part.ends_with('>')) {
+            Some(open) => out.extend([&part[..open], "@"]),
+            None => out.push_str(part),
+        }
+    }
+    out
+}
+
+fn word_without_names(word: &str) -> String {
+    let mut out = String::with_capacity(word.len());
+    let mut rest = word;
+    while let Some(start) = rest.find(is_of_domain) {
+        out.push_str(&rest[..start]);
+        let tail = rest[start..].trim_start_matches(is_of_domain);
+        let run = &rest[start..rest.len() - tail.len()];
+        let is_host = is_host_name(run);
+        let after_port = tail.trim_start_matches(|c: char| c == ':' || c.is_ascii_digit());
+        if tail.starts_with("://") || is_host && after_port.starts_with(['/', '?', '#']) {
+            // A URL runs to the end of the word.
+            return out + "@";
+        }
+        out.push_str(if is_host { "@" } else { run });
+        rest = tail;
+    }
+    out + rest
+}
+
+/// Two labels are joined by a dot, and the second has a letter: `4.7.28` is not a name.
+fn is_host_name(run: &str) -> bool {
+    let mut pairs = run.split('.').zip(run.split('.').skip(1));
+    pairs.any(|(label, next)| !label.is_empty() && next.contains(char::is_alphabetic))
+}
+
+/// Where the local part begins that `before` ends with. In quotes it may have spaces, and some servers repeat it without the quotes
+/// between angle brackets.
+fn start_of_local_part(before: &str, in_brackets: bool) -> usize {
+    let bracket = before.rfind(['<', '>']);
+    let bracket = bracket.filter(|&at| in_brackets && before[at..].starts_with('<'));
+    let quote = before.strip_suffix('"').and_then(|inner| {
+        let mut quotes = inner.rmatch_indices('"').map(|(at, _)| at);
+        quotes.find(|&at| !inner[..at].ends_with('\\'))
+    });
+    let plain = before.trim_end_matches(is_of_local_part).len();
+    [bracket, quote]
+        .into_iter()
+        .flatten()
+        .fold(plain, usize::min)
+}
+
+fn is_of_local_part(c: char) -> bool {
+    !c.is_whitespace() && !"<>()[],;:\"@".contains(c)
+}
+
+fn is_of_domain(c: char) -> bool {
+    c.is_alphanumeric() || "-._".contains(c)
+}
+
+/// In lower case, with one space for each line break or run of spaces.
+pub(crate) fn folded(text: &str) -> String {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    words.join(" ").to_lowercase()
+}
