@@ -2,6 +2,7 @@
 
 mod accounts;
 mod history;
+mod pacing;
 
 pub use history::SinkFile;
 
@@ -222,6 +223,7 @@ impl<'a> Compiler<'a> {
         self.accounts(documents);
         self.sinks(documents);
         self.named_domains(documents);
+        self.warn_of_unused_pacing(documents);
         self.compiled.credentials.sort();
         self.compiled.credentials.dedup();
         self.compiled.documents.sort_by(|a, b| a.key.cmp(&b.key));

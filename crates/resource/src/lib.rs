@@ -55,6 +55,7 @@ mod filters;
 mod hint;
 mod hostname;
 mod kind;
+mod known_names;
 mod lenient;
 mod names;
 mod node;
@@ -99,6 +100,7 @@ pub use error::{Invalid, Problem};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
 pub use hostname::{Hostname, Names, ProcessName, parse_hostname};
 pub use kind::*;
+pub use known_names::KnownNames;
 pub use names::{KINDS, KindNames, kind_named};
 pub use ownership::{
     CHALLENGE_LABEL, Claim, Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, challenge, judge,

@@ -92,6 +92,21 @@ impl ReplyRule {
         self.phrases.is_empty() || self.phrases.iter().any(is_found)
     }
 
+    /// Every reply that matches `other` matches this rule too.
+    pub(crate) fn covers(&self, other: &ReplyRule) -> bool {
+        fn covers<T>(wide: &[T], narrow: &[T], includes: impl Fn(&T, &T) -> bool) -> bool {
+            let is_included = |one| wide.iter().any(|wide| includes(wide, one));
+            wide.is_empty() || !narrow.is_empty() && narrow.iter().all(is_included)
+        }
+        let finds = |short: &Phrase, long: &Phrase| {
+            short.has_name == long.has_name && long.text.contains(&short.text)
+        };
+        (self.provider.is_none() || self.provider == other.provider)
+            && covers(&self.codes, &other.codes, CodePattern::includes)
+            && covers(&self.enhanced, &other.enhanced, CodePattern::includes)
+            && covers(&self.phrases, &other.phrases, finds)
+    }
+
     /// One of the rule's phrases is a part of `name`, which is in lower case.
     pub(crate) fn has_phrase_in(&self, name: &str) -> bool {
         self.phrases.iter().any(|one| name.contains(&one.text))
@@ -183,6 +198,11 @@ impl CodePattern {
     /// Both can match the same reply.
     pub(crate) fn shares_class_with(&self, other: &CodePattern) -> bool {
         self.0[0].zip(other.0[0]).is_none_or(|(a, b)| a == b)
+    }
+
+    fn includes(&self, other: &CodePattern) -> bool {
+        let mut pairs = self.0.into_iter().zip(other.0);
+        pairs.all(|(wide, narrow)| wide.is_none() || wide == narrow)
     }
 
     fn matches(&self, parts: [u16; 3]) -> bool {

@@ -105,14 +105,14 @@ impl Declarations {
         self.nearest(domain, |declared| declared.outbound)
     }
 
+    /// All declarations, in no order.
+    pub fn all(&self) -> impl Iterator<Item = &Declared> {
+        self.exact.values().chain(self.below.values())
+    }
+
     /// Those of one domain.
     pub fn of_one_domain(&self) -> impl Iterator<Item = &Declared> {
         self.exact.values()
-    }
-
-    /// All of them.
-    pub fn all(&self) -> impl Iterator<Item = &Declared> {
-        self.exact.values().chain(self.below.values())
     }
 
     /// The nearest of [`owning_declarations`].

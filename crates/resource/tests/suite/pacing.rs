@@ -293,3 +293,40 @@ fn manual_pauses_are_no_declaration() {
     assert!(is_of_queue(PAUSES_KEY));
     assert!(!is_of_queue("RelayCluster/postroad/manual"));
 }
+
+#[test]
+fn entries_that_can_match_no_mail_get_a_warning() {
+    let warned = |pacing: &str, smart_hosts: &str| {
+        let text = format!(
+            "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: c}}\n\
+             spec: {{access: {{networks: [10.0.0.0/8]}}, pacing: {{{pacing}}}}}\n---\n\
+             apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d}}\n\
+             spec: {{domain: a.example, outbound: {{networks: [10.0.0.0/8], dkim: {{mode: 'Off'}}, \
+             smartHosts: [{smart_hosts}]}}}}\n"
+        );
+        let compiled = compile_dir(vec![("a.yaml".into(), text)]).unwrap();
+        let warnings: Vec<String> = compiled.warnings.iter().map(ToString::to_string).collect();
+        warnings.join("\n")
+    };
+    let gmail = "providers: [{name: gmail, limits: {connections: 1}}]";
+    let rule = "replies: [{name: a, provider: gmail, action: SlowDown}]";
+    let wide = "{name: wide, codes: [4xx], text: [busy], action: SlowDown}";
+    let narrow = "{name: narrow, codes: [421], text: [too busy], action: RetryLater}";
+    let shadowed = format!("replies: [{wide}, {narrow}]");
+    let ordered = format!("replies: [{narrow}, {wide}]");
+    let partial = "{host: s.example, recipientDomains: [b.example]}";
+    for (pacing, smart_hosts, field) in [
+        ("tenants: [{name: default}]", "", ""),
+        ("tenants: [{name: defualt}]", "", "tenants[0].name"),
+        (gmail, "", ""),
+        (gmail, partial, ""),
+        (gmail, "{host: s.example}", "providers[0]"),
+        (rule, "{host: s.example}", "replies[0].provider"),
+        (ordered.as_str(), "", ""),
+        (shadowed.as_str(), "", "replies[1]"),
+    ] {
+        let text = warned(pacing, smart_hosts);
+        assert_eq!(text.is_empty(), field.is_empty(), "{pacing}: {text}");
+        assert!(text.contains(field), "{pacing}: {text}");
+    }
+}

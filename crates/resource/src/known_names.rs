@@ -1,0 +1,81 @@
+//! The names that a configuration gives to mail, for warnings about commands and settings that can
+//! match nothing.
+
+use std::collections::BTreeSet;
+
+use crate::catalog::Catalog;
+use crate::route::SmartHost;
+use crate::target::Target;
+
+/// See [`Catalog::known_names`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KnownNames {
+    /// Tenants that have a RelayDomain.
+    pub tenants: BTreeSet<String>,
+    /// Classes of their domains, networks and accounts.
+    pub classes: BTreeSet<String>,
+    /// Smart hosts and targets that can be the first choice for some mail.
+    pub first_hosts: BTreeSet<String>,
+    /// Smart hosts and targets that stand in for an earlier one of their list.
+    pub standby_hosts: BTreeSet<String>,
+}
+
+impl KnownNames {
+    fn add_host(&mut self, target: &Target, is_first: bool) {
+        let name = target.host.to_string().to_ascii_lowercase();
+        let name = name.trim_end_matches('.').to_owned();
+        if is_first {
+            self.first_hosts.insert(name);
+        } else {
+            self.standby_hosts.insert(name);
+        }
+    }
+}
+
+fn takes_any_domain(host: &SmartHost) -> bool {
+    host.recipient_domains.is_empty()
+}
+
+impl Catalog {
+    /// The tenants, classes and next hops that are declared.
+    pub fn known_names(&self) -> KnownNames {
+        let inbound = self.inbound.values().map(|one| &one.class);
+        let networks = self.allowed_senders.iter().map(|one| &one.principal.class);
+        let accounts = self.accounts().map(|one| &one.class);
+        let classes = inbound.chain(networks).chain(accounts);
+        let tenants = self.declared.all().map(|one| one.tenant.to_string());
+        let mut names = KnownNames {
+            tenants: tenants.collect(),
+            classes: classes.map(ToString::to_string).collect(),
+            ..KnownNames::default()
+        };
+        for inbound in self.inbound.values() {
+            for (n, target) in inbound.targets.iter().enumerate() {
+                names.add_host(target, n == 0);
+            }
+        }
+        for hosts in self.smart_hosts_of.values().chain([&self.smart_hosts]) {
+            let first = hosts.iter().position(takes_any_domain);
+            for (n, host) in hosts.iter().enumerate() {
+                names.add_host(&host.target, first == Some(n) || !takes_any_domain(host));
+            }
+        }
+        names
+    }
+
+    /// Whether outbound mail, of one tenant or of any, can go by MX and not to a smart host.
+    pub fn outbound_uses_mx(&self, tenant: Option<&str>) -> bool {
+        if self.smart_hosts.iter().any(takes_any_domain) {
+            return false;
+        }
+        let senders = self.declared.all().filter(|one| one.outbound);
+        let mut senders = senders
+            .filter(|one| tenant.is_none_or(|tenant| *one.tenant == *tenant))
+            .peekable();
+        senders.peek().is_none()
+            || senders.any(|one| {
+                let own = self.smart_hosts_of.get(&one.domain);
+                own.is_none_or(|hosts| !hosts.iter().any(takes_any_domain))
+            })
+    }
+}
