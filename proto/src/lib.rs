@@ -30,6 +30,10 @@ pub mod v1 {
     include!("gen/postroad.v1.rs");
 }
 
+/// Begins the reason for which a lane is parked, or an item deferred, when the cause is a limit
+/// and not a failure.
+pub const WAITING_FOR_LIMIT: &str = "waiting for a limit: ";
+
 /// A message id as it travels: 16 octets, big endian.
 pub fn ulid_bytes(id: Ulid) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(&id.to_bytes())

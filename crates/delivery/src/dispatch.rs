@@ -1,12 +1,13 @@
 //! Gives items whose route is known to the queues of their next hops, and starts connections for them.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use lease::{Pause, Stop};
+use lease::{ItemId, Pause, Stop};
+use proto::v1;
 
 use crate::attempt::Work;
 use crate::clock::now;
@@ -162,7 +163,13 @@ impl Dispatcher {
         // Those that are still starved say so again.
         self.connections.starved.store(false, Ordering::Relaxed);
         let active = self.next_hops.active.sweep(now);
+        let withdrawn = self.outcomes.leased().withdrawn();
         for next_hop in &active {
+            if !withdrawn.is_empty() {
+                for work in next_hop.take_items(&withdrawn) {
+                    self.outcomes.give_up(work.item, Stop::Fenced);
+                }
+            }
             for surplus in next_hop.trim(now) {
                 self.parking.park(next_hop, surplus);
             }
@@ -172,6 +179,21 @@ impl Dispatcher {
             active.iter().for_each(|next_hop| next_hop.wake_unused());
         }
         self.parking.wake_lanes(now);
+    }
+
+    /// The items that wait at this node for a limit.
+    pub(crate) fn limited(&self, now: Instant) -> v1::LimitedItems {
+        let mut all = BTreeMap::new();
+        for next_hop in self.next_hops.active.all() {
+            next_hop.add_limited(&mut all, now);
+        }
+        let groups = all.into_iter().map(|(limit, items)| v1::LimitedGroup {
+            limit,
+            items: items.into_iter().map(ItemId::to_wire).collect(),
+        });
+        v1::LimitedItems {
+            groups: groups.collect(),
+        }
     }
 
     /// Hands back all items that no connection has begun.

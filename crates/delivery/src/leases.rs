@@ -49,6 +49,16 @@ struct Link {
     serial: u64,
     ask: mpsc::Sender<v1::LeaseRequest>,
     reader: CancellationToken,
+    /// The items that were last reported on this stream as waiting for a limit.
+    limited: v1::LimitedItems,
+}
+
+impl Link {
+    fn room_for_hints(&self) -> usize {
+        let places = self.ask.max_capacity();
+        let kept = places - places / HINTS_PART;
+        self.ask.capacity().saturating_sub(kept)
+    }
 }
 
 /// The parts of the node that this task uses.
@@ -118,6 +128,7 @@ pub(crate) async fn run(
             _ = tick.tick() => {
                 driver.parts.housekeeping.tick(now());
                 driver.connect();
+                driver.report_limited();
             }
         }
         driver
@@ -187,6 +198,7 @@ impl Driver {
                         serial,
                         ask,
                         reader,
+                        limited: v1::LimitedItems::default(),
                     },
                 );
             }
@@ -300,15 +312,26 @@ impl Driver {
         }
     }
 
+    /// Tells each queue node which items wait here for a limit, if that has changed and its stream
+    /// has room.
+    fn report_limited(&mut self) {
+        let limited = self.parts.dispatcher.limited(now());
+        for link in self.links.values_mut() {
+            if link.limited != limited && link.room_for_hints() > 0 {
+                let what = Some(v1::lease_request::What::Limited(limited.clone()));
+                if link.ask.try_send(v1::LeaseRequest { what }).is_ok() {
+                    link.limited = limited.clone();
+                }
+            }
+        }
+    }
+
     /// Says of destinations what there is room for; the next tick goes on.
     fn hint(&mut self) {
-        let room = |link: &Link| {
-            let places = link.ask.max_capacity();
-            let kept = places - places / HINTS_PART;
-            link.ask.capacity().saturating_sub(kept)
-        };
         let links = self.links.iter();
-        let rooms: Vec<_> = links.map(|(at, link)| (at.clone(), room(link))).collect();
+        let rooms: Vec<_> = links
+            .map(|(at, link)| (at.clone(), link.room_for_hints()))
+            .collect();
         for (address, room) in rooms {
             let hints = self.leases.hints(&address, room, now());
             self.carry_out(hints);

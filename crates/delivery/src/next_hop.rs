@@ -19,6 +19,7 @@ use crate::window::Window;
 mod active;
 mod destinations;
 mod held;
+mod limited;
 mod pauses;
 mod shared;
 mod tenants;

@@ -59,12 +59,13 @@ impl Parking {
             return;
         };
         let is_wide = !Arc::ptr_eq(&provider, &next_hop.provider);
-        let text = match pause {
-            Some(pause) => pause.text,
-            None if is_wide => {
+        let text = match (pause, next_hop.limit_text(work.tenant())) {
+            (Some(pause), _) => pause.text,
+            (None, Some(limit)) => format!("{}{limit}", proto::WAITING_FOR_LIMIT),
+            (None, None) if is_wide => {
                 "its tenant or the pool has limits, and other mail goes first".to_owned()
             }
-            None => format!(
+            (None, None) => format!(
                 "{} takes mail at its own pace, and other mail goes first",
                 provider.name()
             ),

@@ -61,6 +61,22 @@ impl Leader {
         self.propose(command, Bytes::new(), Waiter::Admin(id), cx);
     }
 
+    /// Asks the node that has a held or dropped item to release it. The mark then takes effect.
+    pub(super) fn withdraw_if_marked(
+        &self,
+        item: ItemId,
+        cx: &mut LeaderContext<'_, impl ShardRows>,
+    ) {
+        let marked = cx.rows.items().get(&item).filter(|row| row.mark.is_some());
+        if let Some(State::Leased { session, token, .. }) = marked.as_ref().map(|row| &row.state) {
+            let withdraw = What::Withdraw(v1::Withdraw {
+                item: Some(super::lease::item_ref(item)),
+                token: token.0,
+            });
+            cx.streams.send(self.shard, *session, withdraw, cx.out);
+        }
+    }
+
     /// A delivery node has what items lacked that it deferred, such as a password of this relay's own: those that wait are due now. The
     /// request may overtake the settle of such an item, so it also covers those that are still leased to that node. No
     /// other item changes, and no pause of a destination ends, for it says nothing of the host.
@@ -161,12 +177,15 @@ fn cut(text: &str, octets: usize) -> &str {
 pub(super) fn outcome(effects: &[Effect]) -> v1::ActResponse {
     let mut response = v1::ActResponse::default();
     for effect in effects {
-        let Effect::Administered { done, .. } = effect else {
+        let Effect::Administered { item, done } = effect else {
             continue;
         };
         match done {
             AdminOutcome::Done => response.done += 1,
-            AdminOutcome::Marked => response.marked += 1,
+            AdminOutcome::Marked => {
+                response.marked += 1;
+                response.marked_items.push(super::lease::item_ref(*item));
+            }
             AdminOutcome::Missing => response.missing += 1,
         }
     }

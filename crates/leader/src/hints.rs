@@ -1,13 +1,14 @@
 //! Whom a request on a Lease stream concerns, and hints: what a delivery node says of the mail that it wants. A hint is no
 //! entry of the log; it changes the scheduler only.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use mail::Destination;
 use proto::v1;
 use proto::v1::lease_request::What as Request;
-use queue::{Item, LaneKey, LeaseSessionId, Message, Timestamp};
+use queue::{Item, ItemId, LaneKey, LeaseSessionId, Message, Timestamp};
 
 use super::{Leader, Streams};
 use crate::StreamId;
@@ -17,6 +18,9 @@ const WHY_MAX: usize = 200;
 
 /// Octets of a parked lane's destination, class and tenant together, for the same reason: each is a name of DNS or shorter.
 const LANE_NAMES_MAX: usize = 3 * 255;
+
+/// Items that a node may report as waiting for a limit: twice what it can lease.
+const LIMITED_ITEMS_MAX: usize = 4_000;
 
 /// What a delivery node wants under one lease session.
 #[derive(Clone, PartialEq, Debug)]
@@ -80,6 +84,12 @@ impl Streams {
                 let only = busy.lane.as_ref().map(|lane| lane.shard);
                 return busy_hint(busy).map_or(Routed::Done, |hint| self.address(id, only, hint));
             }
+            Request::Limited(limited) => {
+                if let Some(stream) = self.get(id) {
+                    stream.limited = limits_by_item(limited);
+                }
+                return Routed::Done;
+            }
             Request::Credit(_) | Request::Hello(_) => return Routed::Done,
         };
         Routed::Request(shard, request)
@@ -95,6 +105,15 @@ impl Streams {
         let sessions = sessions.map(|(shard, session)| (*shard, *session));
         Routed::Hint(sessions.collect(), hint)
     }
+}
+
+fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
+    let all = limited.groups.iter().flat_map(|group| {
+        let limit: Arc<str> = group.limit[..group.limit.floor_char_boundary(WHY_MAX)].into();
+        let items = group.items.iter().filter_map(super::lease::item_id);
+        items.map(move |item| (item, limit.clone()))
+    });
+    all.take(LIMITED_ITEMS_MAX).collect()
 }
 
 /// `None`: it names a lane that no mail can have.

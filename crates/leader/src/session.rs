@@ -45,7 +45,11 @@ impl Leader {
             Request::Extend(e) => self.extend(&e, cx.now),
             Request::Retry(r) => self.retry(id, &r, cx),
             // Belong to the stream, not to a shard.
-            Request::Hello(_) | Request::Credit(_) | Request::Window(_) | Request::Busy(_) => {}
+            Request::Hello(_)
+            | Request::Credit(_)
+            | Request::Window(_)
+            | Request::Busy(_)
+            | Request::Limited(_) => {}
         }
     }
 
@@ -213,6 +217,10 @@ impl Leader {
         let granted = self.hand_out_unlisted(session, &listed, cx);
         for item in listed.keys().filter(|item| !granted.contains(item)) {
             cx.streams.revoke(self.shard, session, *item, cx.out);
+        }
+        // A withdrawal may have been lost with the previous stream or leader.
+        for item in granted {
+            self.withdraw_if_marked(item, cx);
         }
     }
 

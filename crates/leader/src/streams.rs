@@ -38,6 +38,8 @@ pub struct LeaseStream {
     pub attachments: BTreeMap<u32, u64>,
     /// How many unsettled items of each lane of a destination it wants from each shard.
     pub windows: BTreeMap<Destination, u32>,
+    /// Items that wait at the node for a limit, as it last reported, with that limit.
+    pub limited: BTreeMap<ItemId, Arc<str>>,
 }
 
 /// All of them.
@@ -72,6 +74,7 @@ impl Streams {
             sessions: BTreeMap::new(),
             attachments: BTreeMap::new(),
             windows: BTreeMap::new(),
+            limited: BTreeMap::new(),
         };
         self.streams.insert(id, stream);
     }
@@ -115,6 +118,16 @@ impl Streams {
     pub fn of(&mut self, shard: u32, session: LeaseSessionId) -> Option<&mut LeaseStream> {
         let id = self.attached.get(&(shard, session))?;
         self.streams.get_mut(id)
+    }
+
+    /// [`LeaseStream::limited`] of a lease session's stream. It has items of other shards too.
+    pub fn limited(
+        &self,
+        shard: u32,
+        session: LeaseSessionId,
+    ) -> Option<&BTreeMap<ItemId, Arc<str>>> {
+        let id = self.attached.get(&(shard, session))?;
+        Some(&self.streams.get(id)?.limited)
     }
 
     /// The attached lease sessions of a shard.

@@ -5,7 +5,7 @@ use proto::v1;
 use queue::{Effect, ItemId, LeaseSessionId, SettleItem};
 
 use super::grants::Reserved;
-use super::{Answer, Leader, LeaderContext, Out, admin, append, records, settle};
+use super::{Answer, Leader, LeaderContext, Out, ShardRows, admin, append, lease, records, settle};
 use crate::{Failure, RequestId, StreamId};
 
 /// What waits for an entry.
@@ -32,11 +32,11 @@ pub(super) enum Waiter {
 
 impl Leader {
     /// The entry was applied.
-    pub(super) fn answer<R>(
+    pub(super) fn answer(
         &mut self,
         waiter: Waiter,
         effects: &[Effect],
-        cx: &mut LeaderContext<'_, R>,
+        cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         match waiter {
             Waiter::Fast(_, reserved) => self.grants.applied(reserved),
@@ -63,8 +63,11 @@ impl Leader {
                 self.kept_alive(&keepalives, effects, cx);
             }
             Waiter::Admin(request) => {
-                let answer = Answer::Act(admin::outcome(effects));
-                cx.out.answers.push((request, answer));
+                let outcome = admin::outcome(effects);
+                for item in outcome.marked_items.iter().filter_map(lease::item_id) {
+                    self.withdraw_if_marked(item, cx);
+                }
+                cx.out.answers.push((request, Answer::Act(outcome)));
             }
             Waiter::Records(request) => {
                 let answer = records::answer(self.shard, effects);

@@ -68,6 +68,8 @@ pub struct LeasedItem {
     delivered: bool,
     /// The queue or a newer grant took it away: stop, unless past the dot.
     revoked: bool,
+    /// It was held or dropped: it goes back to the queue before its next transaction.
+    pub(crate) withdrawn: bool,
 }
 
 /// Why an attempt must stop.
@@ -118,7 +120,7 @@ struct Session {
 pub struct LeasedItems {
     fence: Duration,
     /// In order, so that the same inputs give the same requests.
-    items: BTreeMap<ItemId, LeasedItem>,
+    pub(crate) items: BTreeMap<ItemId, LeasedItem>,
     sessions: HashMap<u32, Session>,
     /// Handed back under this token, and not yet answered: a stream that reopens may send it once more.
     released: HashMap<ItemId, u64>,
@@ -226,6 +228,7 @@ impl LeasedItems {
             recipients,
             delivered: false,
             revoked: false,
+            withdrawn: false,
         };
         // The credit of an attempt that is replaced goes back.
         self.drop_item(item);
@@ -251,6 +254,7 @@ impl LeasedItems {
             recipients,
             delivered: false,
             revoked: false,
+            withdrawn: false,
         };
         self.items.insert(item, held);
         if stage == Stage::Settling {
@@ -265,6 +269,9 @@ impl LeasedItems {
 
     /// May a transaction start for it?
     pub fn begin(&mut self, item: ItemId, now: Instant) -> Result<(), Stop> {
+        if self.is_withdrawn(item) {
+            return Err(Stop::Fenced);
+        }
         self.advance(item, Stage::Sending, now).map(drop)
     }
 

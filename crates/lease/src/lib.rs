@@ -28,6 +28,7 @@ pub mod sharing;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
+mod withdraw;
 mod work;
 
 pub use item::ItemId;
@@ -332,6 +333,7 @@ impl Leases {
                 }
             }
             Some(Event::StillWorking(asked)) => self.still_working(id, &asked, leased, out),
+            Some(Event::Withdraw(asked)) => self.withdraw(id, &asked, leased, out),
             Some(Event::TryNow(asked)) => out.push(Effect::TryNow(asked.destinations)),
             Some(Event::NotLeader(_)) => {
                 let shard = &mut self.shards[id as usize];

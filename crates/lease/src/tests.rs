@@ -120,6 +120,7 @@ fn say(effect: &Effect) -> String {
             format!("busy {} {}{answers}", busy.destination, busy.for_ms)
         }
         Effect::Send(_, Request::Hello(_)) => "hello".into(),
+        Effect::Send(_, Request::Limited(_)) => "limited".into(),
         Effect::Send(_, Request::Retry(retry)) => format!("retry {}", retry.items.len()),
         Effect::Work(_, handout) => format!(
             "work {}@{}",

@@ -57,6 +57,17 @@ pub fn provider_name(key: &str) -> &str {
     key.split('#').next().unwrap_or(key)
 }
 
+/// A rate for people, like `10 messages a second`.
+pub fn rate_text(per_hour: u32) -> String {
+    let (count, unit) = match per_hour {
+        _ if per_hour.is_multiple_of(3600) || per_hour >= 36_000 => (per_hour / 3600, "a second"),
+        _ if per_hour.is_multiple_of(60) || per_hour >= 3600 => (per_hour / 60, "a minute"),
+        _ => (per_hour, "an hour"),
+    };
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} message{plural} {unit}")
+}
+
 /// Whole milliseconds, rounded up so that what has not ended is never 0.
 pub fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)

@@ -79,7 +79,7 @@ pub const COUNTERS: &[Metric] = &[
         "postroad_lease_requests_total",
         &[(
             "kind",
-            "`hello`, `open`, `reattach`, `credit`, `window`, `busy`, `keepalive`, `extend`",
+            "`hello`, `open`, `reattach`, `credit`, `window`, `busy`, `keepalive`, `extend`, `retry`, `limited`",
         )],
         "Requests of delivery nodes on their lease streams.",
     ),

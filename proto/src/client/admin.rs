@@ -286,6 +286,7 @@ impl AdminClient {
                 .await?;
             sum.done += done.done;
             sum.marked += done.marked;
+            sum.marked_items.extend(done.marked_items);
             sum.missing += done.missing;
         }
         Ok(sum)

@@ -1099,7 +1099,7 @@ pub struct LeaseFrame {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseRequest {
-    #[prost(oneof = "lease_request::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "lease_request::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub what: ::core::option::Option<lease_request::What>,
 }
 /// Nested message and enum types in `LeaseRequest`.
@@ -1125,6 +1125,9 @@ pub mod lease_request {
         Extend(super::ExtendItems),
         #[prost(message, tag = "9")]
         Retry(super::RetryItems),
+        /// an older queue node ignores it
+        #[prost(message, tag = "10")]
+        Limited(super::LimitedItems),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1247,6 +1250,21 @@ pub struct RetryItems {
     #[prost(message, repeated, tag = "2")]
     pub items: ::prost::alloc::vec::Vec<ItemRef>,
 }
+/// The leased items, of all shards, that wait at this node for a limit. It replaces the previous list of the stream, and only
+/// changes how the queue shows them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LimitedItems {
+    #[prost(message, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<LimitedGroup>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LimitedGroup {
+    /// for people
+    #[prost(string, tag = "1")]
+    pub limit: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub items: ::prost::alloc::vec::Vec<ItemRef>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseEvents {
     #[prost(message, repeated, tag = "1")]
@@ -1256,7 +1274,7 @@ pub struct LeaseEvents {
 pub struct LeaseEvent {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    #[prost(oneof = "lease_event::What", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "lease_event::What", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub what: ::core::option::Option<lease_event::What>,
 }
 /// Nested message and enum types in `LeaseEvent`.
@@ -1282,6 +1300,9 @@ pub mod lease_event {
         /// a node that does not know it goes on as before
         #[prost(message, tag = "10")]
         TryNow(super::TryNow),
+        /// the same
+        #[prost(message, tag = "11")]
+        Withdraw(super::Withdraw),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1412,6 +1433,14 @@ pub struct SessionEnded {
 pub struct TryNow {
     #[prost(string, repeated, tag = "1")]
     pub destinations: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The item was held or dropped. The node releases this grant unless its transaction has begun.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Withdraw {
+    #[prost(message, optional, tag = "1")]
+    pub item: ::core::option::Option<ItemRef>,
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StillWorking {
@@ -2522,6 +2551,9 @@ pub struct ItemSummary {
     pub paused: ::prost::alloc::string::String,
     #[prost(uint64, tag = "18")]
     pub paused_until_ms: u64,
+    /// the limit that it waits for. Such an item is Waiting even while `node` has it
+    #[prost(string, tag = "19")]
+    pub limit: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowRequest {
@@ -2570,7 +2602,7 @@ pub struct ActRequest {
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ActResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
@@ -2581,6 +2613,9 @@ pub struct ActResponse {
     pub marked: u32,
     #[prost(uint32, tag = "4")]
     pub missing: u32,
+    /// those counted in `marked`; an older queue node lists none
+    #[prost(message, repeated, tag = "5")]
+    pub marked_items: ::prost::alloc::vec::Vec<ItemRef>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembersRequest {}

@@ -105,7 +105,7 @@ impl State {
     }
 
     /// Whether a transaction may begin, for a tenant that needs no permit or has one.
-    fn is_open(&self, now: Instant) -> bool {
+    pub(super) fn is_open(&self, now: Instant) -> bool {
         !self.terms.is_paused(now) && (!self.needs_slots() || self.share.is_valid(now))
     }
 

@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use lease::Stop;
+
 use super::{Served, Worker, quit};
 use crate::attempt::{At, Work};
 use crate::clock::now;
@@ -152,6 +154,11 @@ impl Worker {
             }
             pass => pass,
         };
+        // It may have been held or dropped while it waited for the permit.
+        if self.parts.outcomes.leased().is_withdrawn(work.item) {
+            self.parts.outcomes.give_up(work.item, Stop::Fenced);
+            return None;
+        }
         if let Some(pass) = pass {
             return Some((work, pass));
         }

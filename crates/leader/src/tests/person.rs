@@ -73,6 +73,27 @@ fn a_retry_of_mail_under_way_is_not_pressed_on_a_host_that_says_later() {
 }
 
 #[test]
+fn a_leased_item_is_withdrawn_when_it_is_dropped_and_again_on_a_new_stream() {
+    let mut world = World::new();
+    let session = world.open(1);
+    world.append(1);
+    world.run();
+    let (item, queue::Token(token)) = world.handed_out()[0];
+    let withdraw = What::Withdraw(v1::Withdraw {
+        item: Some(lease::item_ref(item)),
+        token,
+    });
+    world.act(AdminAction::Retry, &[item], "");
+    assert!(!world.heard().contains(&withdraw));
+
+    let answer = world.act(AdminAction::Drop, &[item], "");
+    assert_eq!(answer.marked_items, [lease::item_ref(item)]);
+    assert!(world.heard().contains(&withdraw));
+    world.ask(reattach(session, item, token));
+    assert!(world.heard().contains(&withdraw));
+}
+
+#[test]
 fn a_held_item_says_by_whom_and_why() {
     let mut world = World::new();
     let items = [world.append(1), world.append(2)];

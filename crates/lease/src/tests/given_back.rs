@@ -35,3 +35,26 @@ fn still_working_is_answered_for_what_is_in_hand_and_denied_for_the_rest() {
     assert_eq!(world.hear(work(2, 9)), ["credit 1"], "it went back");
     assert_eq!(world.hear(work(2, 10)), ["work 2@10"]);
 }
+
+#[test]
+fn a_withdrawn_item_begins_no_transaction_but_finishes_one_that_has_begun() {
+    let mut world = World::open();
+    let withdraw = |number: u32, token: u64| {
+        Event::Withdraw(v1::Withdraw {
+            item: Some(item(number).to_wire()),
+            token,
+        })
+    };
+    world.hear(work(1, 7));
+    world.hear(work(2, 7));
+    world.leased.begin(item(2), world.now).expect("live");
+    assert_eq!(world.hear(withdraw(1, 7)), [""; 0]);
+    assert_eq!(world.hear(withdraw(2, 7)), [""; 0]);
+    assert_eq!(world.leased.withdrawn(), [item(1)].into());
+    assert_eq!(world.leased.begin(item(1), world.now), Err(Stop::Fenced));
+    assert!(world.leased.pass_dot(item(2), world.now).is_ok());
+    assert!(!world.leased.is_withdrawn(item(2)));
+
+    assert_eq!(world.hear(withdraw(3, 9)), ["release 3@9"]);
+    assert_eq!(world.hear(work(3, 9)), ["credit 1"], "a late handout");
+}

@@ -7,7 +7,7 @@ use v1::ConstraintKind as Kind;
 
 use super::site::Site;
 use crate::key::{Key, Keys};
-use crate::{hourly, millis};
+use crate::{hourly, millis, rate_text};
 
 /// A limit that kept mail waiting so lately still binds: it lets go for a moment with each message.
 const LATELY: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(super) fn of(
         let per_hour = hourly(&key.limit).unwrap_or_default();
         return Some(v1::Constraint {
             per_hour,
-            ..constraint(key, Kind::Rate, &rate(per_hour))
+            ..constraint(key, Kind::Rate, &rate_text(per_hour))
         });
     }
     let key = keys.iter().find(|key| lately(key.slots_bound))?;
@@ -72,14 +72,4 @@ fn constraint(key: &Key, kind: Kind, amount: &str) -> v1::Constraint {
         set_by: key.limit.field.clone(),
         ..Default::default()
     }
-}
-
-fn rate(per_hour: u32) -> String {
-    let (count, unit) = match per_hour {
-        _ if per_hour.is_multiple_of(3600) || per_hour >= 36_000 => (per_hour / 3600, "a second"),
-        _ if per_hour.is_multiple_of(60) || per_hour >= 3600 => (per_hour / 60, "a minute"),
-        _ => (per_hour, "an hour"),
-    };
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{count} message{plural} {unit}")
 }

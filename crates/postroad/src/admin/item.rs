@@ -1,7 +1,9 @@
 //! What is said of an item, to people and to programs.
 
-use proto::ulid;
+use std::collections::HashMap;
+
 use proto::v1::{ItemRef, ItemSummary};
+use proto::{WAITING_FOR_LIMIT, ulid};
 use serde_json::{Value, json};
 
 use crate::admin::table::{cut, from_now, plain, size, span};
@@ -38,8 +40,8 @@ pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
 pub fn json(item: &ItemSummary) -> Value {
     // What the queue says comes first: a deferral's text is the same whoever has the item now.
     let reason = match item.reason.as_str() {
-        "" => reason(item),
-        said => said.to_owned(),
+        said if !said.is_empty() && item.limit.is_empty() => said.to_owned(),
+        _ => reason(item),
     };
     json!({
         "message": message_of(item.item.as_ref()), "item": item.item.as_ref().map_or(0, |i| i.number),
@@ -60,9 +62,37 @@ pub fn tries(item: &ItemSummary) -> u32 {
     item.attempts.saturating_add(item.unreached)
 }
 
+/// Gives untried items the limit of the mail ahead of them. The queue knows a limit only for items
+/// that a delivery node has or has parked.
+pub fn share_limits(items: &mut [ItemSummary]) {
+    let route = |item: &ItemSummary| {
+        let sender_domain = item.return_path.rsplit_once('@').unwrap_or_default().1;
+        let (destination, tenant) = (item.destination.as_str(), item.tenant.as_str());
+        [destination, tenant, item.class.as_str(), sender_domain].map(str::to_owned)
+    };
+    let limited = items.iter().filter(|item| !item.limit.is_empty());
+    let limits: HashMap<[String; 4], String> = limited
+        .map(|item| (route(item), item.limit.clone()))
+        .collect();
+    for item in items {
+        let has_no_cause =
+            item.limit.is_empty() && item.reason.is_empty() && item.paused.is_empty();
+        if item.state == "Waiting"
+            && has_no_cause
+            && let Some(limit) = limits.get(&route(item))
+        {
+            item.limit.clone_from(limit);
+        }
+    }
+}
+
 /// Why an item is where it is. Never empty.
 pub fn reason(item: &ItemSummary) -> String {
     match (item.state.as_str(), item.reason.as_str()) {
+        ("Waiting", "") if !item.limit.is_empty() => format!("{WAITING_FOR_LIMIT}{}", item.limit),
+        ("Waiting", before) if !item.limit.is_empty() => {
+            format!("{WAITING_FOR_LIMIT}{}; before: {before}", item.limit)
+        }
         ("Leased", before) => {
             let node = match item.node.as_str() {
                 "" => "a delivery node",
@@ -183,6 +213,28 @@ mod tests {
             "{shown}"
         );
         assert_eq!(json(&item)["reason"], long);
+    }
+
+    #[test]
+    fn mail_behind_limited_mail_waits_for_the_same_limit() {
+        let mut items = [
+            ItemSummary {
+                limit: "1 an hour".into(),
+                ..item("Waiting", "")
+            },
+            item("Waiting", ""),
+            item("Waiting", "451 later"),
+            ItemSummary {
+                tenant: "other".into(),
+                ..item("Waiting", "")
+            },
+        ];
+        share_limits(&mut items);
+        let limited = "waiting for a limit: 1 an hour";
+        assert_eq!(
+            items.each_ref().map(reason),
+            [limited, limited, "451 later", "not tried yet"]
+        );
     }
 
     #[test]

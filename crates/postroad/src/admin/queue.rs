@@ -11,6 +11,7 @@ use crate::failure::Failure;
 use crate::settings::{self, Filter, Named, Output, QueueCommand};
 
 mod act;
+mod marked;
 mod show;
 
 /// Asks or acts.
@@ -79,7 +80,8 @@ async fn summary(settings: settings::Summary) -> Result<(), Failure> {
 
 async fn list(settings: settings::List) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let (items, more) = find(&client.admin(), &settings.filter, settings.limit).await?;
+    let (mut items, more) = find(&client.admin(), &settings.filter, settings.limit).await?;
+    item::share_limits(&mut items);
     if settings.output == Output::Json {
         let items: Vec<Value> = items.iter().map(item::json).collect();
         print_json(&json!({ "items": items, "more": more }));

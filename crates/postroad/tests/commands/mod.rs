@@ -8,6 +8,8 @@ use free_port::free_port;
 use crate::list;
 use crate::world::{Place, Sink};
 
+mod waiting;
+
 const MESSAGE: &[u8] = b"Subject: waits\n\nx\n";
 
 /// Enough for a site to be left alone: so many connections fail in a row.

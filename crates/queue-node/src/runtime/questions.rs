@@ -1,12 +1,13 @@
 //! Read-only questions about a shard, answered on the state thread from applied rows; and reads of header blocks.
 
+mod limited;
 pub mod tenant;
 
 use std::sync::mpsc::{Receiver, Sender};
 
 use bytes::{Bytes, BytesMut};
 use leader::Piece;
-use leader::{Leader, Pending, ShardRows};
+use leader::{Pending, ShardRows};
 use proto::v1;
 use queue::view::{self, Filter, Shown, StateName};
 use queue::{Ending, Item, ItemId, Message, RecipientResult, State, Timestamp};
@@ -15,6 +16,7 @@ use replica::wire::log::{message_id, to_item_ref};
 
 use crate::event::{Question, StateEvent};
 use crate::runtime::Mender;
+pub use limited::LeaderView;
 
 /// Items or destinations of an answer when the request names no limit.
 const LIMIT_DEFAULT: usize = 1_000;
@@ -61,11 +63,11 @@ impl Question {
 }
 
 /// Answers any question but Act and OfTenant.
-pub fn answer(question: Question, rows: &mut impl ShardRows, leader: &Leader, time: Timestamp) {
+pub fn answer(question: Question, rows: &mut impl ShardRows, live: &LeaderView<'_>) {
     match question {
-        Question::Summary(request, to) => drop(to.send(summary(&request, rows, time))),
-        Question::List(request, to) => drop(to.send(list(&request, rows, leader))),
-        Question::Show(request, to) => drop(to.send(show(&request, rows, leader))),
+        Question::Summary(request, to) => drop(to.send(summary(&request, rows, live))),
+        Question::List(request, to) => drop(to.send(list(&request, rows, live))),
+        Question::Show(request, to) => drop(to.send(show(&request, rows, live))),
         Question::Locate(request, to) => drop(to.send(Ok(locate(&request, rows)))),
         Question::Act(..) | Question::OfTenant(..) => {}
     }
@@ -82,28 +84,29 @@ fn limit(wanted: u32) -> usize {
 fn summary(
     request: &v1::SummaryRequest,
     rows: &mut impl ShardRows,
-    time: Timestamp,
+    live: &LeaderView<'_>,
 ) -> v1::SummaryResponse {
     let from = (!request.from.is_empty()).then(|| mail::Destination::from_canonical(&request.from));
     let summary = view::summary(rows, from.as_ref(), limit(request.limit));
-    let destinations =
-        summary
-            .destinations
-            .iter()
-            .map(|(destination, counts)| v1::DestinationSummary {
-                destination: destination.to_string(),
-                waiting: counts.waiting,
-                leased: counts.leased,
-                held: counts.held,
-            });
+    let limited = live.limited_counts(rows);
+    let all_limited: u64 = limited.values().sum();
+    let destinations = summary.destinations.iter().map(|(destination, counts)| {
+        let limited = limited.get(destination).copied().unwrap_or(0);
+        v1::DestinationSummary {
+            destination: destination.to_string(),
+            waiting: counts.waiting + limited,
+            leased: counts.leased.saturating_sub(limited),
+            held: counts.held,
+        }
+    });
     v1::SummaryResponse {
         not_leader: None,
         messages: summary.shard.messages,
-        waiting: summary.shard.waiting,
-        leased: summary.shard.leased,
+        waiting: summary.shard.waiting + all_limited,
+        leased: summary.shard.leased.saturating_sub(all_limited),
         held: summary.shard.held,
         destinations: destinations.collect(),
-        cluster_time_ms: time.0,
+        cluster_time_ms: live.time.0,
         partial: false,
         next: summary
             .next
@@ -112,7 +115,11 @@ fn summary(
     }
 }
 
-fn list(request: &v1::ListRequest, rows: &mut impl ShardRows, leader: &Leader) -> v1::ListResponse {
+fn list(
+    request: &v1::ListRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::ListResponse {
     let wire = request.filter.clone().unwrap_or_default();
     let some = |text: String| (!text.is_empty()).then_some(text);
     let time = |ms: u64| (ms > 0).then_some(Timestamp(ms));
@@ -126,14 +133,20 @@ fn list(request: &v1::ListRequest, rows: &mut impl ShardRows, leader: &Leader) -
         }),
         tenant: some(wire.tenant),
         state: match wire.state.as_str() {
-            "Waiting" => Some(StateName::Waiting),
+            // Includes leased items that wait for a limit, so it is applied afterwards.
+            "Waiting" => None,
             "Leased" => Some(StateName::Leased),
             "Held" => Some(StateName::Held),
             "Settled" => Some(StateName::Settled),
             _ => None,
         },
         arrived_until: time(wire.arrived_until_ms),
-        expires_until: time(leader.clock_offset().to_cluster(wire.expires_until_ms).0),
+        expires_until: time(
+            live.leader
+                .clock_offset()
+                .to_cluster(wire.expires_until_ms)
+                .0,
+        ),
     };
     let after = replica::wire::log::item_ref(request.after.clone()).ok();
     let list = view::list(rows, &filter, after, limit(request.limit));
@@ -143,8 +156,11 @@ fn list(request: &v1::ListRequest, rows: &mut impl ShardRows, leader: &Leader) -
         let last = l.deferral.as_ref();
         items.push(v1::ItemSummary {
             recipients,
-            ..item_summary(l.id, &l.item, &l.message, l.node.as_deref(), last, leader)
+            ..item_summary(l.id, &l.item, &l.message, l.node.as_deref(), last, live)
         });
+    }
+    if matches!(wire.state.as_str(), "Waiting" | "Leased") {
+        items.retain(|item| item.state == wire.state);
     }
     v1::ListResponse {
         not_leader: None,
@@ -165,10 +181,10 @@ fn item_summary(
     message: &Message,
     node: Option<&str>,
     last: Option<&RecipientResult>,
-    leader: &Leader,
+    live: &LeaderView<'_>,
 ) -> v1::ItemSummary {
     let waits = matches!(item.state, State::Waiting { .. });
-    let pause = leader.item_pause(item, message).filter(|_| waits);
+    let pause = live.leader.item_pause(item, message).filter(|_| waits);
     let (paused_until, paused) = pause.unwrap_or_default();
     let (state, due_ms, reason) = match &item.state {
         State::Waiting { due } if item.reason.is_empty() && item.lost > 0 => {
@@ -184,8 +200,8 @@ fn item_summary(
             ("Settled", due, why.to_owned())
         }
     };
-    let offset = leader.clock_offset();
-    v1::ItemSummary {
+    let offset = live.leader.clock_offset();
+    let mut summary = v1::ItemSummary {
         item: Some(to_item_ref(id)),
         destination: item.destination.to_string(),
         state: state.to_owned(),
@@ -204,7 +220,10 @@ fn item_summary(
         node: node.unwrap_or_default().to_owned(),
         paused: paused.to_string(),
         paused_until_ms: offset.to_wall(paused_until),
-    }
+        limit: String::new(),
+    };
+    live.add_limit(id, item, &mut summary);
+    summary
 }
 
 /// Why an item was not delivered, with the code where it is a reply, and with the host where that was no reply to the mail.
@@ -220,7 +239,11 @@ fn why(item: &Item, last: Option<&RecipientResult>) -> String {
     }
 }
 
-fn show(request: &v1::ShowRequest, rows: &mut impl ShardRows, leader: &Leader) -> v1::ShowResponse {
+fn show(
+    request: &v1::ShowRequest,
+    rows: &mut impl ShardRows,
+    live: &LeaderView<'_>,
+) -> v1::ShowResponse {
     let Ok(id) = message_id(&request.message) else {
         return v1::ShowResponse::default();
     };
@@ -247,7 +270,7 @@ fn show(request: &v1::ShowRequest, rows: &mut impl ShardRows, leader: &Leader) -
                 let node = view::holder(rows, item);
                 let own = recipients.iter().filter(|(key, _)| key.item == *id);
                 let last = view::deferral(own.map(|(_, row)| row), item);
-                item_summary(*id, item, &message, node.as_deref(), last, leader)
+                item_summary(*id, item, &message, node.as_deref(), last, live)
             });
             let recipients = recipients.iter().map(|(id, row)| v1::ShownRecipient {
                 item: Some(to_item_ref(id.item)),

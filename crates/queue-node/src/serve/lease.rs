@@ -225,6 +225,7 @@ fn kind(what: &lease_request::What) -> &'static str {
         lease_request::What::Keepalive(_) => "keepalive",
         lease_request::What::Extend(_) => "extend",
         lease_request::What::Retry(_) => "retry",
+        lease_request::What::Limited(_) => "limited",
     }
 }
 

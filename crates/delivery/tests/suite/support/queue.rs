@@ -214,7 +214,7 @@ impl State {
 
     fn asked(&mut self, asked: Asked) {
         match asked {
-            Asked::Hello(_) | Asked::Extend(_) => {}
+            Asked::Hello(_) | Asked::Extend(_) | Asked::Limited(_) => {}
             Asked::Open(open) => {
                 let kept = open.holding.iter().filter(|held| held.past_dot).cloned();
                 let kept: Vec<_> = kept

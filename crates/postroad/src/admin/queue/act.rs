@@ -5,7 +5,7 @@ use std::io::{BufRead, IsTerminal, Write};
 use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
 use serde_json::json;
 
-use super::find;
+use super::{find, marked};
 use crate::admin::table::{plain, size};
 use crate::admin::{actor, connect, print_json};
 use crate::failure::Failure;
@@ -77,8 +77,11 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
     if items.len() >= least && !settings.yes {
         confirm(words.verb, &items)?;
     }
-    let refs: Vec<ItemRef> = items.into_iter().filter_map(|item| item.item).collect();
-    let answer = admin.act(action, refs, &actor(), &settings.reason).await?;
+    let refs: Vec<ItemRef> = items.iter().filter_map(|item| item.item.clone()).collect();
+    let mut answer = admin.act(action, refs, &actor(), &settings.reason).await?;
+    let done = marked::count_done(&admin, action, &items, &answer.marked_items).await;
+    answer.done += done;
+    answer.marked = answer.marked.saturating_sub(done);
     match settings.output {
         Output::Json => print_json(
             &json!({ "done": answer.done, "marked": answer.marked, "missing": answer.missing }),

@@ -30,6 +30,7 @@ impl Stage {
             "Held" => Stage::Held,
             "Leased" => Stage::Leased,
             "Settled" => Stage::Settled,
+            _ if !item.limit.is_empty() && !item.node.is_empty() => Stage::Due,
             _ if was_tried && item.due_ms > now => Stage::Deferred,
             _ => Stage::Due,
         }

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leader::{Leader, ShardRows};
+use leader::ShardRows;
 use mail::Ulid;
 use proto::v1;
 use queue::view::LIST_SCAN_ROWS_MAX;
-use queue::{Item, ItemId, State, Timestamp};
+use queue::{Item, ItemId, State};
 use replica::wire::log::{item_ref, message_id};
 
+use super::LeaderView;
 use crate::event::Question;
 
 /// An item number that no message has.
@@ -19,13 +20,12 @@ pub fn answer(
     tenant: &str,
     question: Question,
     rows: &mut impl ShardRows,
-    leader: &Leader,
-    time: Timestamp,
+    live: &LeaderView<'_>,
 ) -> Option<Question> {
     match question {
-        Question::Summary(request, to) => drop(to.send(summary(tenant, &request, rows, time))),
-        Question::List(request, to) => drop(to.send(list(tenant, request, rows, leader))),
-        Question::Show(request, to) => drop(to.send(show(tenant, &request, rows, leader))),
+        Question::Summary(request, to) => drop(to.send(summary(tenant, &request, rows, live))),
+        Question::List(request, to) => drop(to.send(list(tenant, request, rows, live))),
+        Question::Show(request, to) => drop(to.send(show(tenant, &request, rows, live))),
         Question::Act(mut request, to) => {
             request.items.truncate(leader::ACT_ITEMS_MAX);
             for named in &mut request.items {
@@ -55,7 +55,7 @@ fn summary(
     tenant: &str,
     request: &v1::SummaryRequest,
     rows: &mut impl ShardRows,
-    time: Timestamp,
+    live: &LeaderView<'_>,
 ) -> v1::SummaryResponse {
     let from = request
         .from
@@ -75,6 +75,9 @@ fn summary(
         let counts = by_name.entry(item.destination.to_string());
         match item.state {
             State::Waiting { .. } => counts.or_default().waiting += 1,
+            State::Leased { .. } if live.limit(id, &item).is_some() => {
+                counts.or_default().waiting += 1
+            }
             State::Leased { .. } => counts.or_default().leased += 1,
             State::Held { .. } => counts.or_default().held += 1,
             State::Settled => {}
@@ -93,7 +96,7 @@ fn summary(
                 ..counts
             })
             .collect(),
-        cluster_time_ms: time.0,
+        cluster_time_ms: live.time.0,
         next: next.map(|next| next.to_string()).unwrap_or_default(),
         partial: true,
     }
@@ -103,14 +106,14 @@ fn list(
     tenant: &str,
     mut request: v1::ListRequest,
     rows: &mut impl ShardRows,
-    leader: &Leader,
+    live: &LeaderView<'_>,
 ) -> v1::ListResponse {
     let filter = request.filter.get_or_insert_default();
     if !filter.tenant.is_empty() && !filter.tenant.eq_ignore_ascii_case(tenant) {
         return v1::ListResponse::default();
     }
     filter.tenant = tenant.to_owned();
-    let mut found = super::list(&request, rows, leader);
+    let mut found = super::list(&request, rows, live);
     keep_own(tenant, &mut found.items);
     found
 }
@@ -120,9 +123,9 @@ fn show(
     tenant: &str,
     request: &v1::ShowRequest,
     rows: &mut impl ShardRows,
-    leader: &Leader,
+    live: &LeaderView<'_>,
 ) -> v1::ShowResponse {
-    let mut found = super::show(request, rows, leader);
+    let mut found = super::show(request, rows, live);
     keep_own(tenant, &mut found.items);
     if found.items.is_empty() {
         return v1::ShowResponse::default();

@@ -117,10 +117,15 @@ impl StateThread {
         let Some((leader, rows)) = led else {
             return question.not_leader(address);
         };
+        let time = queue::Timestamp(leader.wall_ms(Instant::now()));
+        let live = questions::LeaderView {
+            leader,
+            streams: &self.streams,
+            time,
+        };
         match question {
             Question::OfTenant(tenant, asked) => {
-                let time = queue::Timestamp(leader.wall_ms(Instant::now()));
-                if let Some(act) = questions::tenant::answer(&tenant, *asked, rows, leader, time) {
+                if let Some(act) = questions::tenant::answer(&tenant, *asked, rows, &live) {
                     self.ask(act);
                 }
             }
@@ -128,10 +133,7 @@ impl StateThread {
                 let id = self.replies.add(Reply::Act(reply));
                 self.with_leader(group, |leader, cx| leader.act(id, &request, cx));
             }
-            other => {
-                let time = queue::Timestamp(leader.wall_ms(Instant::now()));
-                questions::answer(other, rows, leader, time);
-            }
+            other => questions::answer(other, rows, &live),
         }
     }
 

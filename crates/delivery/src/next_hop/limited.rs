@@ -1,0 +1,67 @@
+//! Mail that waits at a next hop for a limit: which limit, for the queue to show.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use lease::ItemId;
+use proto::v1::ConstraintKind;
+
+use super::{NextHopQueue, State};
+use crate::attempt::Work;
+
+impl State {
+    /// Describes the limit that holds back a tenant's mail.
+    fn limit_text(&self, tenant: &str) -> Option<String> {
+        let own = self.terms.rules.tenant(tenant);
+        // The allocator names one limit for the next hop, which may be another tenant's.
+        let binding = self.share.binding().filter(|binding| {
+            !binding.set_by.starts_with("spec.pacing.tenants")
+                || own.is_some_and(|own| own.field == binding.set_by)
+        });
+        if let Some(binding) = binding.filter(|one| one.kind() != ConstraintKind::NoAllocator) {
+            return Some(binding.text.clone());
+        }
+        let declared = self.terms.limits.iter().chain(own);
+        let rates = declared.filter_map(|limit| Some((pacing::hourly(limit)?, &limit.key)));
+        let lowest = rates.min().map(|(per_hour, key)| {
+            let (name, rate) = (pacing::provider_name(key), pacing::rate_text(per_hour));
+            format!("{name} is limited to {rate}")
+        });
+        let throttled = self.terms.throttled;
+        let throttled = throttled.map(|_| "the provider is throttling this relay".to_owned());
+        let binding = binding.map(|binding| binding.text.clone());
+        throttled.or(lowest).or(binding)
+    }
+}
+
+impl NextHopQueue {
+    /// Describes the limit that holds back a tenant's mail, if there is one.
+    pub(crate) fn limit_text(&self, tenant: &str) -> Option<String> {
+        self.state().limit_text(tenant)
+    }
+
+    /// Adds the items that wait for a limit, under the description of that limit.
+    pub(crate) fn add_limited(&self, all: &mut BTreeMap<String, BTreeSet<ItemId>>, now: Instant) {
+        let state = self.state();
+        let is_limited = state.share.binding().is_some() || !state.is_open(now);
+        if !is_limited {
+            return;
+        }
+        let mut by_tenant: BTreeMap<&str, Vec<ItemId>> = BTreeMap::new();
+        for work in state.queue.iter().map(|waiting| &waiting.work) {
+            by_tenant.entry(work.tenant()).or_default().push(work.item);
+        }
+        for (tenant, items) in by_tenant {
+            if let Some(limit) = state.limit_text(tenant) {
+                all.entry(limit).or_default().extend(items);
+            }
+        }
+    }
+
+    /// Removes those of `items` that wait here for a connection.
+    pub(crate) fn take_items(&self, items: &BTreeSet<ItemId>) -> Vec<Work> {
+        let mut state = self.state();
+        let taken = state.queue.extract(|one| items.contains(&one.work.item));
+        taken.into_iter().map(|waiting| waiting.work).collect()
+    }
+}

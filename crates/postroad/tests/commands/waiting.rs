@@ -1,0 +1,98 @@
+//! What commands say about mail that waits, and what they do to it.
+
+use std::time::{Duration, Instant};
+
+use free_port::free_port;
+use serde_json::Value;
+
+use super::said;
+use crate::list;
+use crate::world::{Place, Sink};
+
+/// Two tenants that send from a.example and b.example. Only b has smart hosts of its own.
+fn relay(pool_hosts: &str, own_hosts: &str) -> Place {
+    let place = Place::new(free_port().unwrap());
+    let resource = |kind: &str, namespace: &str, spec: String| {
+        format!(
+            "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\n\
+             metadata: {{name: one, namespace: {namespace}}}\nspec: {spec}\n"
+        )
+    };
+    let domain = |tenant: &str, hosts: &str| {
+        let spec = format!(
+            "{{domain: {tenant}.example, outbound: {{networks: [127.0.0.0/8], \
+             dkim: {{mode: 'Off'}}, smartHosts: [{hosts}]}}}}"
+        );
+        resource("RelayDomain", tenant, spec)
+    };
+    let egress = format!("{{egress: {{smartHosts: [{pool_hosts}]}}}}");
+    place.declare("pool", &resource("DeliveryPool", "default", egress));
+    place.declare("a", &domain("a", ""));
+    place.declare("b", &domain("b", own_hosts));
+    place
+}
+
+fn host(port: u16, more: &str) -> String {
+    format!("{{host: 127.0.0.1, port: {port}, tls: Opportunistic, {more}}}")
+}
+
+fn send(place: &Place, tenant: &str, to: &str, count: usize) {
+    let (from, server) = (format!("app@{tenant}.example"), place.server().to_string());
+    for _ in 0..count {
+        let out = place.ask(&["send", "--from", &from, "--to", to, "--server", &server]);
+        assert!(out.status.success(), "{}", said(&out));
+    }
+}
+
+fn json(place: &Place, arguments: &[&str]) -> Value {
+    let out = place.ask(&[arguments, &["-o", "json"]].concat());
+    assert!(out.status.success(), "{}", said(&out));
+    serde_json::from_slice(&out.stdout).unwrap()
+}
+
+/// Repeats a command until its output has all of these parts.
+#[track_caller]
+fn wait_for(place: &Place, arguments: &[&str], parts: &[&str]) -> String {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let text = said(&place.ask(arguments));
+        if parts.iter().all(|part| text.contains(part)) {
+            return text;
+        }
+        assert!(Instant::now() < deadline, "{parts:?} not in:\n{text}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn mail_that_waits_for_a_rate_is_listed_as_waiting_and_can_be_taken_back() {
+    let sink = Sink::start();
+    let slow = "recipientDomains: [slow.example], limits: {messagesPerHour: 1}";
+    let hosts = format!("{}, {}", host(sink.port, slow), host(sink.port, ""));
+    let place = relay(&hosts, "");
+    let up = place.up(&[]);
+    send(&place, "a", "bob@slow.example", 9);
+    sink.next();
+    wait_for(&place, &["queue", "summary"], &["8 waiting, 0 leased"]);
+    let waiting = list(&place, &["--state", "waiting"]);
+    let items = waiting["items"].as_array().unwrap();
+    assert_eq!(items.len(), 8);
+    assert!(items.iter().any(|item| item["node"] != ""), "{waiting}");
+    for item in items {
+        let limit = "waiting for a limit: smart host 127.0.0.1 is limited to 1 message an hour";
+        assert_eq!(item["reason"], limit, "{item}");
+    }
+
+    let act = |action: &str| {
+        let answer = json(&place, &["queue", action, "--all", "--yes"]);
+        (answer["done"].as_u64(), answer["marked"].as_u64())
+    };
+    assert_eq!(act("hold"), (Some(8), Some(0)));
+    assert_eq!(json(&place, &["queue", "summary"])["held"], 8);
+    act("release");
+    wait_for(&place, &["queue", "summary"], &["8 waiting, 0 leased"]);
+    assert_eq!(act("drop"), (Some(8), Some(0)));
+    assert_eq!(json(&place, &["queue", "summary"])["messages"], 0);
+    assert!(sink.is_silent_for(Duration::ZERO));
+    assert!(up.stop().success());
+}

@@ -1,0 +1,69 @@
+//! What a shard's leader knows beyond its rows. An item that waits at a delivery node for a limit
+//! is leased by its row, but is shown and counted as waiting.
+
+use std::collections::HashMap;
+
+use leader::{Leader, ShardRows, Streams};
+use mail::Destination;
+use proto::{WAITING_FOR_LIMIT, v1};
+use queue::{Item, ItemId, State, Timestamp};
+
+/// A shard's leader at one moment.
+pub struct LeaderView<'a> {
+    /// The leader.
+    pub leader: &'a Leader,
+    /// The streams of the delivery nodes.
+    pub streams: &'a Streams,
+    /// The current time as it is shown to clients.
+    pub time: Timestamp,
+}
+
+impl LeaderView<'_> {
+    /// The limit that a leased item waits for at its delivery node.
+    pub(super) fn limit(&self, id: ItemId, item: &Item) -> Option<&str> {
+        let State::Leased { session, .. } = item.state else {
+            return None;
+        };
+        let limited = self.streams.limited(self.leader.shard, session)?;
+        limited.get(&id).map(|limit| &**limit)
+    }
+
+    /// How many leased items of each destination wait for a limit.
+    pub(super) fn limited_counts(&self, rows: &mut impl ShardRows) -> HashMap<Destination, u64> {
+        let (shard, mut counts) = (self.leader.shard, HashMap::new());
+        for session in self.streams.sessions_of(shard) {
+            for (id, _) in self.streams.limited(shard, session).into_iter().flatten() {
+                if let Some(item) = rows.items().get(id)
+                    && matches!(item.state, State::Leased { session: of, .. } if of == session)
+                {
+                    *counts.entry(item.destination.clone()).or_default() += 1;
+                }
+            }
+        }
+        counts
+    }
+
+    /// Sets `limit` where the item waits for one, at a delivery node or in a parked lane.
+    pub(super) fn add_limit(&self, id: ItemId, item: &Item, summary: &mut v1::ItemSummary) {
+        if let Some(limit) = self.limit(id, item) {
+            summary.limit = limit.to_owned();
+            summary.state = "Waiting".to_owned();
+            summary.due_ms = self.time.0;
+        } else if let Some(limit) = summary.paused.strip_prefix(WAITING_FOR_LIMIT) {
+            if summary.due_ms <= self.time.0 {
+                summary.limit = limit.to_owned();
+            }
+            // The lane is woken when there is room, so the end of its park says nothing.
+            (summary.paused, summary.paused_until_ms) = (String::new(), 0);
+        }
+        // Where a lane cannot be parked, the node defers its surplus with this reason.
+        if let Some(limit) = summary.reason.strip_prefix(WAITING_FOR_LIMIT) {
+            if summary.state == "Waiting" && summary.limit.is_empty() {
+                summary.limit = limit.to_owned();
+            }
+            if !summary.limit.is_empty() {
+                summary.reason.clear();
+            }
+        }
+    }
+}
