@@ -5637,6 +5637,32 @@ pub struct WhyRequest {
     /// empty: any
     #[prost(string, tag = "3")]
     pub class: ::prost::alloc::string::String,
+    /// chooses among the tenant's own smart hosts; empty: one that had such mail
+    #[prost(string, tag = "4")]
+    pub sender_domain: ::prost::alloc::string::String,
+    /// asks only for KnownNames, and needs no destination
+    #[prost(bool, tag = "5")]
+    pub names: bool,
+}
+/// The names that a pause or a filter can match, by the configuration that delivery nodes use.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KnownNames {
+    #[prost(string, repeated, tag = "1")]
+    pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "2")]
+    pub classes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// built in or declared; they apply to mail that goes by MX
+    #[prost(string, repeated, tag = "3")]
+    pub providers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// smart hosts and targets after which a next hop is named
+    #[prost(string, repeated, tag = "4")]
+    pub first_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// the further ones of their lists
+    #[prost(string, repeated, tag = "5")]
+    pub standby_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// some outbound mail, of the tenant if one was named, goes by MX
+    #[prost(bool, tag = "6")]
+    pub uses_mx: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WhyQuestion {
@@ -5677,6 +5703,9 @@ pub struct NodeExplanation {
     /// the list is cut
     #[prost(bool, tag = "11")]
     pub more_destinations: bool,
+    /// if the request asks for them
+    #[prost(message, optional, tag = "12")]
+    pub names: ::core::option::Option<KnownNames>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WhyResponse {
@@ -5693,6 +5722,9 @@ pub struct WhyResponse {
     pub destinations: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub more_destinations: bool,
+    /// of all nodes; absent: none of them knows any
+    #[prost(message, optional, tag = "6")]
+    pub names: ::core::option::Option<KnownNames>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto::v1;
+use resource::Catalog;
 use tls_policy::Demand;
 
 use crate::clock::now;
@@ -33,6 +34,15 @@ pub(super) struct Explainer {
 
 pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::NodeExplanation {
     let asked = question.request.unwrap_or_default();
+    if asked.names {
+        let catalog = node.configured.catalog.borrow().clone();
+        return v1::NodeExplanation {
+            id: question.id,
+            node: node.configured.config.name.clone(),
+            names: catalog.map(|catalog| known_names(&catalog, &asked.tenant)),
+            ..Default::default()
+        };
+    }
     let via = route(&node, &asked).await;
     let (rules, provider, now) = (node.limits.rules(), node.limits.provider(&via), now());
     let mut next_hops = node.next_hops.all();
@@ -79,6 +89,20 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
         accepted: provider.accepted_lately(now),
         destinations,
         more_destinations,
+        names: None,
+    }
+}
+
+fn known_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
+    let names = catalog.known_names();
+    let providers = catalog.pacing().providers();
+    v1::KnownNames {
+        tenants: Vec::from_iter(names.tenants),
+        classes: Vec::from_iter(names.classes),
+        providers: providers.map(|one| one.name.to_string()).collect(),
+        first_hosts: Vec::from_iter(names.first_hosts),
+        standby_hosts: Vec::from_iter(names.standby_hosts),
+        uses_mx: catalog.outbound_uses_mx(Some(tenant).filter(|name| !name.is_empty())),
     }
 }
 

@@ -25,6 +25,7 @@ mod item;
 pub mod key_files;
 pub mod kubectl;
 pub mod members;
+mod names;
 mod password;
 pub mod pause;
 pub mod pki;

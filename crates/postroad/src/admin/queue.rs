@@ -1,10 +1,10 @@
 //! `postroad queue summary|list|show|hold|release|retry|drop`.
 
-use proto::client::AdminClient;
-use proto::ulid_bytes;
 use proto::v1::{AdminAction, DestinationSummary, ItemFilter, ItemSummary};
+use proto::{QueueClient, ulid_bytes};
 use serde_json::{Value, json};
 
+use super::names::{self, Selection};
 use super::table::{plain, table};
 use super::{connect, item, now_ms, print_json};
 use crate::failure::Failure;
@@ -80,7 +80,7 @@ async fn summary(settings: settings::Summary) -> Result<(), Failure> {
 
 async fn list(settings: settings::List) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let (mut items, more) = find(&client.admin(), &settings.filter, settings.limit).await?;
+    let (mut items, more) = find(&client, &settings.filter, settings.limit).await?;
     item::share_limits(&mut items);
     if settings.output == Output::Json {
         let items: Vec<Value> = items.iter().map(item::json).collect();
@@ -100,11 +100,13 @@ async fn list(settings: settings::List) -> Result<(), Failure> {
 }
 
 /// Items that match, at most `limit`, and whether there are more; with several message ids, those of each.
+/// Warns if none does and the filter can match nothing.
 async fn find(
-    admin: &AdminClient,
+    client: &QueueClient,
     filter: &Filter,
     limit: usize,
 ) -> Result<(Vec<ItemSummary>, bool), Failure> {
+    let admin = client.admin();
     let one = |named: Option<&Named>| ItemFilter {
         message: named
             .map(|named| ulid_bytes(named.message))
@@ -139,6 +141,14 @@ async fn find(
         if items.len() >= wanted {
             break;
         }
+    }
+    if items.is_empty() {
+        let selection = Selection {
+            tenant: filter.tenant.as_deref(),
+            destination: filter.destination.as_deref(),
+            ..Selection::default()
+        };
+        names::warn(client, selection).await;
     }
     let more = items.len() > limit;
     items.truncate(limit);

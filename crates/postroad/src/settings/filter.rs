@@ -21,7 +21,7 @@ pub struct Filter {
     #[arg(long, value_name = "DOMAIN", value_parser = destination)]
     pub destination: Option<String>,
     /// Tenant that answers for the mail
-    #[arg(long)]
+    #[arg(long, value_parser = tenant)]
     pub tenant: Option<String>,
     /// State of the items
     #[arg(long, value_enum, ignore_case = true)]
@@ -113,6 +113,14 @@ fn address(text: &str) -> Result<String, String> {
         Err(error) => Err(format!(
             "{error}; write the whole address, as bob@example.com"
         )),
+    }
+}
+
+/// In lower case, as namespaces are. An empty name, as from a variable that is not set, would stand for all tenants.
+pub(super) fn tenant(text: &str) -> Result<String, String> {
+    match text.trim() {
+        "" => Err("the name is empty; leave out --tenant to mean all tenants".into()),
+        name => Ok(name.to_ascii_lowercase()),
     }
 }
 

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use clap::Args;
 use jiff::{Span, SpanRelativeTo};
 
-use super::filter::destination;
+use super::filter::{destination, tenant};
 use super::{Connection, Named, Output};
 
 /// Which mail a pause is about. All that are given must match.
@@ -109,14 +109,6 @@ fn provider(text: &str) -> Result<String, String> {
     destination(text).map_err(|_| {
         "write a provider's name, as gmail, or a domain or host, as example.com".to_owned()
     })
-}
-
-/// In lower case, as namespaces are. An empty name, as from a variable that is not set, would stand for all tenants.
-fn tenant(text: &str) -> Result<String, String> {
-    match text.trim() {
-        "" => Err("the name is empty; leave out --tenant to mean all tenants".into()),
-        name => Ok(name.to_ascii_lowercase()),
-    }
 }
 
 /// Never 0, which on the wire is a pause without an end.

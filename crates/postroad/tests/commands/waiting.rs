@@ -96,3 +96,33 @@ fn mail_that_waits_for_a_rate_is_listed_as_waiting_and_can_be_taken_back() {
     assert!(sink.is_silent_for(Duration::ZERO));
     assert!(up.stop().success());
 }
+
+#[test]
+fn a_selection_that_can_match_nothing_gets_a_warning() {
+    let place = relay(&host(free_port().unwrap(), ""), "");
+    let up = place.up(&[]);
+    wait_for(
+        &place,
+        &["pause", "gmail"],
+        &["warning: outbound mail goes to a smart host"],
+    );
+    let commands = ["pause", "why", "queue list", "queue drop", "log", "report"];
+    for command in commands {
+        for (tenant, warns) in [("defualt", true), ("default", false)] {
+            let arguments: Vec<&str> = command.split(' ').chain(["--tenant", tenant]).collect();
+            let out = place.ask(&arguments);
+            let text = said(&out);
+            assert!(out.status.success(), "{command}: {text}");
+            assert_eq!(text.contains("warning"), warns, "{command}: {text}");
+            assert_eq!(
+                text.contains("did you mean default?"),
+                warns,
+                "{command}: {text}"
+            );
+        }
+    }
+    // An unset variable must not select all mail.
+    let empty = place.ask(&["queue", "drop", "--tenant", "", "--yes"]);
+    assert_eq!(empty.status.code(), Some(2));
+    assert!(up.stop().success());
+}

@@ -67,6 +67,9 @@ impl Inquiries {
                 inquiry.octets += octets;
             }
         }
+        if let Some(names) = explanation.names.take() {
+            merge(response.names.get_or_insert_default(), names);
+        }
         response.silent_nodes = response.silent_nodes.saturating_sub(1);
         response.nodes.push(explanation);
     }
@@ -80,5 +83,21 @@ impl Inquiries {
             let _ = inquiry.answer.send(inquiry.response);
         }
         self.open.values().map(|inquiry| inquiry.until).min()
+    }
+}
+
+/// Pools may have different smart hosts, so a name counts if any node knows it.
+fn merge(all: &mut v1::KnownNames, more: v1::KnownNames) {
+    all.uses_mx |= more.uses_mx;
+    for (list, more) in [
+        (&mut all.tenants, more.tenants),
+        (&mut all.classes, more.classes),
+        (&mut all.providers, more.providers),
+        (&mut all.first_hosts, more.first_hosts),
+        (&mut all.standby_hosts, more.standby_hosts),
+    ] {
+        list.extend(more);
+        list.sort();
+        list.dedup();
     }
 }

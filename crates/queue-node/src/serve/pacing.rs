@@ -2,10 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
+use prost::Message;
 use proto::v1;
 use proto::v1::pacing_server::Pacing;
 use proto::{Right, require};
+use queue::config::Configuration;
 use replica::wire::config::put_asked;
+use resource::document::{AccountBody, DocumentKey, DocumentKind, DomainBody};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -69,8 +72,15 @@ impl Pacing for Services {
         require(&request, Right::Admin)?;
         self.check_running()?;
         let request = request.into_inner();
-        let names = [&request.destination, &request.tenant, &request.class];
-        if request.destination.is_empty() || names.iter().any(|name| name.len() > 255) {
+        let names = [
+            &request.destination,
+            &request.tenant,
+            &request.class,
+            &request.sender_domain,
+        ];
+        if request.destination.is_empty() && !request.names
+            || names.iter().any(|name| name.len() > 255)
+        {
             let text = "a question names a destination, and no name has more than 255 octets";
             return Err(Status::invalid_argument(text));
         }
@@ -80,8 +90,29 @@ impl Pacing for Services {
             not_leader: Some(self.leader()),
             ..Default::default()
         };
-        Ok(Response::new(answer.await.unwrap_or_else(elsewhere)))
+        let mut answer = answer.await.unwrap_or_else(elsewhere);
+        if let Some(names) = &mut answer.names {
+            names
+                .classes
+                .extend(self.config_broadcaster.read(outbound_classes));
+            names.classes.sort();
+            names.classes.dedup();
+        }
+        Ok(Response::new(answer))
     }
+}
+
+/// The classes of applied accounts and domains. Delivery nodes do not get accounts from the queue.
+fn outbound_classes(all: &Configuration) -> Vec<String> {
+    let classes = all.documents().iter().filter_map(|(key, held)| {
+        let body = &*held.document.body;
+        match key.parse::<DocumentKey>().ok()?.kind {
+            DocumentKind::RelayDomain => Some(DomainBody::decode(body).ok()?.outbound?.class),
+            DocumentKind::SubmissionAccount => Some(AccountBody::decode(body).ok()?.class),
+            _ => None,
+        }
+    });
+    classes.filter(|class| !class.is_empty()).collect()
 }
 
 impl Services {

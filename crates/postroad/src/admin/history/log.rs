@@ -11,6 +11,7 @@ use proto::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 
 use super::text::{detail, or, time};
 use crate::admin::connect;
+use crate::admin::names::{self, Selection};
 use crate::admin::table::{plain, plain_json};
 use crate::failure::Failure;
 use crate::out;
@@ -34,13 +35,15 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
             "--limit can be at most {HISTORY_EVENTS_MAX}; --since without --limit shows all events"
         )));
     }
+    let filter = Filter {
+        kinds: settings.result,
+        classes: settings.class,
+        ..super::filter(settings.search)?
+    };
+    let client = connect(&settings.connection)?;
     let printer = Printer {
-        filter: Filter {
-            kinds: settings.result,
-            classes: settings.class,
-            ..super::filter(settings.search)?
-        },
-        history: connect(&settings.connection)?.history(),
+        filter,
+        history: client.history(),
         output: settings.output,
         printed: Cell::new(false),
         unreachable: Cell::new(false),
@@ -58,6 +61,16 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
             events.iter().for_each(|event| printer.print(event));
         }
         None => printer.print_until(&ends).await?,
+    }
+    if !printer.printed.get() || printer.filter.classes.len() > 1 {
+        let recipient = printer.filter.recipient.as_deref();
+        let selection = Selection {
+            tenant: printer.filter.tenant.as_deref(),
+            classes: &printer.filter.classes,
+            destination: recipient.and_then(|to| to.strip_prefix('@')),
+            provider: None,
+        };
+        names::warn(&client, selection).await;
     }
     if settings.follow {
         let followers = ends

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use suppression::file::escape_cell;
 
 use super::text::{detail, duration, or, time};
+use crate::admin::names::{self, Selection};
 use crate::admin::table::{plain, table};
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
@@ -47,6 +48,15 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
     };
     let client = connect(&settings.connection)?;
     let mut report = client.history().report(&query).await?;
+    if report.total.events() == 0 {
+        let selection = Selection {
+            tenant: query.tenant.as_deref(),
+            classes: query.class.as_slice(),
+            destination: query.domain.as_deref(),
+            provider: None,
+        };
+        names::warn(&client, selection).await;
+    }
     for dimension in [Dimension::Day, Dimension::Hour] {
         if let Some(at) = query.by.iter().position(|by| *by == dimension) {
             report

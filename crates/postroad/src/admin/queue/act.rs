@@ -66,7 +66,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
     selected(words.verb, settings.filter.narrows(), settings.all)?;
     let client = connect(&settings.connection)?;
     let admin = client.admin();
-    let (items, more) = find(&admin, &settings.filter, ACT_ITEMS_MAX).await?;
+    let (items, more) = find(&client, &settings.filter, ACT_ITEMS_MAX).await?;
     if more {
         return Err(Failure::Failed(format!(
             "more than {ACT_ITEMS_MAX} items match; use a narrower filter"

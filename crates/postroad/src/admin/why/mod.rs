@@ -49,6 +49,7 @@ pub async fn run(settings: Why) -> Result<(), Failure> {
         destination,
         tenant: settings.tenant.unwrap_or_default(),
         class: settings.class.unwrap_or_default(),
+        ..WhyRequest::default()
     };
     let answer = client.why(request.clone()).await?;
     let queued = client.admin().summary(0).await?.destinations;
@@ -104,6 +105,7 @@ async fn ask(
         destination: item.destination.clone(),
         tenant: item.tenant.clone(),
         class: item.class.clone(),
+        ..WhyRequest::default()
     };
     let answer = client.why(request.clone()).await?;
     Ok(Some(Finding::new(&request, &answer, queued)))

@@ -1,16 +1,16 @@
 //! `postroad pause` and `postroad resume`.
 
+use proto::QueueClient;
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
 use serde_json::{Value, json};
 
 use super::history::text::{or, time_ahead};
+use super::names::{self, Selection};
 use super::table::{plain, table};
 use super::{actor, connect, now_ms, print_json};
 use crate::failure::Failure;
+use crate::settings::Output;
 use crate::settings::pacing::{Pause, Resume, Selector};
-use crate::settings::{Connection, Output};
-
-mod names;
 
 const EXPIRES: &str = "Paused mail is still accepted, and it still expires (spec.retry.giveUpAfterHours of the RelayCluster).\n";
 
@@ -19,14 +19,9 @@ const EXPIRES: &str = "Paused mail is still accepted, and it still expires (spec
 /// # Errors
 /// Code 2 for `--for` or `--reason` without a selection.
 pub async fn pause(settings: Pause) -> Result<(), Failure> {
-    let mut chosen = chosen(settings.selector);
+    let mut chosen = chosen(&settings.selector);
     match &mut chosen {
-        Some(pause) => {
-            pause.reason = settings.reason.unwrap_or_default();
-            if let Some(warning) = names::warning(&pause.provider, &names::built_in()) {
-                eprintln!("postroad: {warning}");
-            }
-        }
+        Some(pause) => pause.reason = settings.reason.unwrap_or_default(),
         None if settings.for_ms.is_some() || settings.reason.is_some() => {
             return Err(Failure::usage(
                 "say which mail to pause: a provider or domain, --tenant or --class",
@@ -39,7 +34,15 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
         for_ms: settings.for_ms.unwrap_or(0),
         resume: false,
     };
-    let answer = ask(&settings.connection, request).await?;
+    let client = connect(&settings.connection)?;
+    let answer = ask(&client, request).await?;
+    let selection = Selection {
+        tenant: settings.selector.tenant.as_deref(),
+        classes: settings.selector.class.as_slice(),
+        provider: settings.selector.provider.as_deref(),
+        destination: None,
+    };
+    names::warn(&client, selection).await;
     match (settings.output, chosen) {
         (Output::Json, _) => print_json(&to_json(&answer)),
         (Output::Table, None) => print!("{}", list(&answer.pauses, now_ms())),
@@ -53,7 +56,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
 /// # Errors
 /// Code 2 without a selection.
 pub async fn resume(settings: Resume) -> Result<(), Failure> {
-    let pause = chosen(settings.selector).ok_or_else(|| {
+    let pause = chosen(&settings.selector).ok_or_else(|| {
         Failure::usage(
             "say which pause to end: its provider or domain, --tenant and --class; `postroad pause` lists the pauses",
         )
@@ -63,7 +66,7 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
         for_ms: 0,
         resume: true,
     };
-    let answer = ask(&settings.connection, request).await?;
+    let answer = ask(&connect(&settings.connection)?, request).await?;
     match settings.output {
         Output::Json => print_json(&to_json(&answer)),
         Output::Table => print!("{}", resumed(&pause, &answer, now_ms())),
@@ -72,11 +75,11 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
 }
 
 /// `None` if nothing is selected.
-fn chosen(selector: Selector) -> Option<ManualPause> {
+fn chosen(selector: &Selector) -> Option<ManualPause> {
     let pause = ManualPause {
-        provider: selector.provider.unwrap_or_default(),
-        tenant: selector.tenant.unwrap_or_default(),
-        class: selector.class.unwrap_or_default(),
+        provider: selector.provider.clone().unwrap_or_default(),
+        tenant: selector.tenant.clone().unwrap_or_default(),
+        class: selector.class.clone().unwrap_or_default(),
         actor: actor(),
         ..ManualPause::default()
     };
@@ -88,8 +91,8 @@ fn key(pause: &ManualPause) -> [&str; 3] {
     [&pause.provider, &pause.tenant, &pause.class].map(String::as_str)
 }
 
-async fn ask(connection: &Connection, request: PauseRequest) -> Result<PauseResponse, Failure> {
-    let answer = connect(connection)?.pause(request).await?;
+async fn ask(client: &QueueClient, request: PauseRequest) -> Result<PauseResponse, Failure> {
+    let answer = client.pause(request).await?;
     match answer.refusal.is_empty() {
         true => Ok(answer),
         false => Err(Failure::Failed(plain(&answer.refusal))),
@@ -186,7 +189,7 @@ mod tests {
     #[test]
     fn any_one_field_selects_mail() {
         let of_class = |class: Option<&str>| {
-            chosen(Selector {
+            chosen(&Selector {
                 provider: None,
                 tenant: None,
                 class: class.map(str::to_owned),

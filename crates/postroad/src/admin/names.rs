@@ -1,0 +1,244 @@
+//! Warnings about a tenant, class, provider or destination that can match no mail.
+
+use std::time::Duration;
+
+use proto::QueueClient;
+use proto::v1::{KnownNames, WhyRequest};
+use resource::pacing::Pacing;
+
+use super::table::plain;
+
+/// A warning delays a command by at most this. The queue waits two seconds for a silent node.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Edits by which a name may differ from the one that was meant: two swapped letters count as two.
+const EDITS_MAX: usize = 2;
+/// Known names that a warning lists: more than there are built-in providers.
+const LISTED_MAX: usize = 30;
+/// Classes of the relay's own mail, which no resource has to name.
+const BUILT_IN_CLASSES: [&str; 2] = ["default", "feedback"];
+
+/// The names by which a command selects mail.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Selection<'a> {
+    pub tenant: Option<&'a str>,
+    pub classes: &'a [String],
+    /// A recipient domain.
+    pub destination: Option<&'a str>,
+    /// What a pause takes: a provider, a next hop or a recipient domain.
+    pub provider: Option<&'a str>,
+}
+
+/// Prints a warning for each name that can match nothing.
+pub async fn warn(client: &QueueClient, selection: Selection<'_>) {
+    let named = [selection.tenant, selection.destination, selection.provider];
+    if named == [None; 3] && selection.classes.is_empty() {
+        return;
+    }
+    let known = known(client, selection.tenant).await;
+    for warning in warnings(selection, known.as_ref()) {
+        eprintln!("postroad: warning: {}", plain(&warning));
+    }
+}
+
+/// Asks the delivery nodes, which have the configuration even where it comes from files. `None` if
+/// none answers, they are too old, or the caller is limited to one tenant.
+pub async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames> {
+    let request = WhyRequest {
+        tenant: tenant.unwrap_or_default().to_owned(),
+        names: true,
+        ..WhyRequest::default()
+    };
+    let answer = tokio::time::timeout(TIMEOUT, client.why(request)).await;
+    answer.ok()?.ok()?.names
+}
+
+fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String> {
+    let built_in = Pacing::default();
+    let providers = built_in.providers().map(|one| one.name.to_string());
+    let assumed = KnownNames {
+        providers: providers.collect(),
+        uses_mx: true,
+        ..KnownNames::default()
+    };
+    let hosts = known.unwrap_or(&assumed);
+    let mut all = Vec::new();
+    all.extend(
+        selection
+            .provider
+            .and_then(|name| of_provider(name, hosts, &built_in)),
+    );
+    all.extend(
+        selection
+            .destination
+            .and_then(|name| of_destination(name, hosts)),
+    );
+    let Some(known) = known else { return all };
+    if let Some(tenant) = selection.tenant.filter(|name| !has(&known.tenants, name)) {
+        let hint = hint(tenant, &known.tenants);
+        all.push(format!(
+            "unknown tenant {tenant}: no RelayDomain is in that namespace; {hint}"
+        ));
+    }
+    for class in selection.classes {
+        if !has(&known.classes, class) && !BUILT_IN_CLASSES.contains(&class.as_str()) {
+            let hint = hint(class, &known.classes);
+            all.push(format!(
+                "unknown class {class}: no RelayDomain or account names it; {hint}"
+            ));
+        }
+    }
+    all
+}
+
+fn of_provider(name: &str, known: &KnownNames, built_in: &Pacing) -> Option<String> {
+    if has(&known.first_hosts, name) {
+        return None;
+    }
+    if has(&known.providers, name) {
+        return (!known.uses_mx).then(|| {
+            format!(
+                "outbound mail goes to a smart host, so a pause of the provider {name} does not \
+                 stop it; pause a recipient domain, or the smart host as `postroad why DOMAIN` \
+                 names it"
+            )
+        });
+    }
+    if has(&known.standby_hosts, name) {
+        return Some(format!(
+            "a pause of {name} matches no next hop: a list of smart hosts or targets is named \
+             after its first host, as `postroad why DOMAIN` shows"
+        ));
+    }
+    // A suffix itself, like web.de, may be a recipient domain.
+    let above = name.split_once('.').map(|(_, above)| above);
+    if let Some(provider) = above.and_then(|above| built_in.provider_of(above)) {
+        return Some(format!(
+            "a pause of {name} stops only mail to addresses in that domain; to pause the provider \
+             that runs this host, name {}",
+            provider.name
+        ));
+    }
+    (!name.contains(['.', ':'])).then(|| {
+        format!(
+            "{name} is not a known provider, so this pause stops mail only if a recipient domain \
+             or a next hop has that name; {}",
+            hint(name, &known.providers)
+        )
+    })
+}
+
+fn of_destination(name: &str, known: &KnownNames) -> Option<String> {
+    let what = if has(&known.providers, name) {
+        "is a provider; name one of its domains"
+    } else if has(&known.first_hosts, name) || has(&known.standby_hosts, name) {
+        "is a next hop; `postroad queue summary` lists the domains"
+    } else if !name.contains(['.', ':']) {
+        "has no dot; write the whole domain"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "{name} is taken as a recipient domain, but it {what}"
+    ))
+}
+
+fn has(names: &[String], name: &str) -> bool {
+    names.iter().any(|one| one == name)
+}
+
+fn hint(name: &str, known: &[String]) -> String {
+    let name = name.to_ascii_lowercase();
+    match known.iter().map(|one| (edits(&name, one), one)).min() {
+        None => "none is declared".to_owned(),
+        Some((count, near)) if count <= EDITS_MAX => format!("did you mean {near}?"),
+        Some(_) if known.len() > LISTED_MAX => "check the spelling".to_owned(),
+        Some(_) => format!("the known ones are {}", known.join(", ")),
+    }
+}
+
+/// The Levenshtein distance of two ASCII texts.
+fn edits(from: &str, to: &str) -> usize {
+    let mut row: Vec<usize> = (0..=to.len()).collect();
+    for a in from.bytes() {
+        let mut diagonal = row[0];
+        row[0] += 1;
+        for (at, b) in to.bytes().enumerate() {
+            let replaced = diagonal + usize::from(a != b);
+            diagonal = row[at + 1];
+            row[at + 1] = replaced.min(diagonal + 1).min(row[at] + 1);
+        }
+    }
+    row[to.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn known(uses_mx: bool) -> KnownNames {
+        let list = |names: &str| names.split(' ').map(String::from).collect();
+        KnownNames {
+            tenants: list("default shop"),
+            classes: list("bulk"),
+            providers: list("gmail gmx partner"),
+            first_hosts: list("relay smtp.one.example"),
+            standby_hosts: list("smtp.two.example"),
+            uses_mx,
+        }
+    }
+
+    #[track_caller]
+    fn assert_warns(selection: Selection<'_>, known: Option<&KnownNames>, words: &str) {
+        let text = warnings(selection, known).join("\n");
+        assert_eq!(text.is_empty(), words.is_empty(), "{selection:?}: {text}");
+        assert!(text.contains(words), "{selection:?}: {text}");
+    }
+
+    #[test]
+    fn a_pause_is_checked_against_the_routes() {
+        let (direct, relayed) = (known(true), known(false));
+        for (name, known, words) in [
+            ("gmail", None, ""),
+            ("gmial", None, "did you mean gmail?"),
+            ("2001:db8::1", None, ""),
+            ("web.de", None, ""),
+            ("aspmx.l.google.com", None, "name gmail"),
+            ("partner", Some(&direct), ""),
+            ("nobody", Some(&direct), "are gmail, gmx, partner"),
+            ("gmail", Some(&relayed), "goes to a smart host"),
+            ("gmail.com", Some(&relayed), ""),
+            ("relay", Some(&relayed), ""),
+            ("smtp.two.example", Some(&relayed), "its first host"),
+        ] {
+            let selection = Selection {
+                provider: Some(name),
+                ..Selection::default()
+            };
+            assert_warns(selection, known, words);
+        }
+    }
+
+    #[test]
+    fn filters_are_checked_where_the_names_are_known() {
+        let known = known(true);
+        for (tenant, class, destination, words) in [
+            ("shop", "bulk", "a.example", ""),
+            ("shop", "feedback", "[192.0.2.1]", ""),
+            ("defualt", "bulk", "a.example", "did you mean default?"),
+            ("shop", "blk", "a.example", "did you mean bulk?"),
+            ("shop", "bulk", "gmail", "is a provider"),
+            ("shop", "bulk", "smtp.one.example", "is a next hop"),
+        ] {
+            let selection = Selection {
+                tenant: Some(tenant),
+                classes: &[class.to_owned()],
+                destination: Some(destination),
+                provider: None,
+            };
+            assert_warns(selection, Some(&known), words);
+            if destination == "a.example" {
+                assert_warns(selection, None, "");
+            }
+        }
+    }
+}
