@@ -94,8 +94,11 @@ fn smart_host_field(host: &SmartHost) -> String {
         Some(tenant) => format!("a RelayDomain of tenant {tenant}"),
         None => "the DeliveryPool".to_owned(),
     };
-    let target = &host.target;
-    format!("limits of the smart host, or those of its provider; entry {target} in {place}")
+    let entry = match host.recipient_domains.first() {
+        Some(domain) => format!("{} for {domain}", host.target),
+        None => host.target.to_string(),
+    };
+    format!("limits of the smart host, or those of its provider; entry {entry} in {place}")
 }
 
 impl Rules {

@@ -153,6 +153,18 @@ impl NextHopQueue {
         self.state().seen.contains_key(destination)
     }
 
+    /// Mail has waited for a while, and all connections are still being made.
+    pub(crate) fn unanswered(&self, now: Instant) -> Option<v1::Constraint> {
+        let state = self.state();
+        let is_dialing = state.dialing > 0 && state.dialing >= state.connections;
+        let has_waited = state.queue.iter().any(|one| now >= one.since + SLOW_AFTER);
+        (is_dialing && has_waited).then(|| v1::Constraint {
+            kind: Kind::HostsDown.into(),
+            text: format!("still connecting to {}; no host has answered yet", self.via),
+            ..Default::default()
+        })
+    }
+
     /// What holds its mail back, beside the pauses of [`crate::limits::Rules`].
     pub(crate) fn binding(&self, now: Instant) -> Option<v1::Constraint> {
         let state = self.state();

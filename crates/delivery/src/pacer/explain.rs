@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use proto::v1;
-use resource::Catalog;
+use resource::{Catalog, SmartHost};
 use tls_policy::Demand;
 
 use crate::clock::now;
@@ -47,6 +47,9 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
     let (rules, provider, now) = (node.limits.rules(), node.limits.provider(&via), now());
     let mut next_hops = node.next_hops.all();
     next_hops.retain(|next_hop| next_hop.provider.key == provider.key);
+    // Two entries for one smart host have the same provider, but each has its own limits and mail.
+    let has_other_entry = !via.is_by_mx() && next_hops.iter().any(|one| one.via != via);
+    next_hops.retain(|next_hop| !has_other_entry || next_hop.via == via);
     let own = next_hops.iter().filter(|next_hop| next_hop.via == via);
     // Another site's hosts that are down do not hold this mail back.
     let is_shared = |one: &v1::Constraint| one.kind() > v1::ConstraintKind::HostsDown;
@@ -54,7 +57,7 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
         .iter()
         .filter_map(|one| one.binding(now).filter(is_shared));
     let held = own
-        .filter_map(|next_hop| next_hop.binding(now))
+        .filter_map(|next_hop| next_hop.binding(now).or_else(|| next_hop.unanswered(now)))
         .chain(shared);
     let mail = (&*asked.destination, &*asked.tenant, &*asked.class);
     let everybody = node.limits.everybody();
@@ -72,7 +75,9 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
     for limit in &mut limits {
         limit.key = pacing::provider_name(&limit.key).to_owned();
     }
-    let (destinations, more_destinations) = destinations(&node.sites, &via, &provider, &next_hops);
+    let flows = provider.flows();
+    let parked = if has_other_entry { &[] } else { &flows[..] };
+    let (destinations, more_destinations) = destinations(&node.sites, &via, parked, &next_hops);
     v1::NodeExplanation {
         id: question.id,
         node: node.configured.config.name.clone(),
@@ -81,11 +86,7 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
         limits,
         binding: binding.min_by_key(|constraint| constraint.kind),
         connections: next_hops.iter().map(|next_hop| next_hop.open()).sum(),
-        in_hand: provider
-            .flows()
-            .iter()
-            .map(|flow| flow.items() as u32)
-            .sum(),
+        in_hand: flows.iter().map(|flow| flow.items() as u32).sum(),
         accepted: provider.accepted_lately(now),
         destinations,
         more_destinations,
@@ -131,18 +132,13 @@ fn is_meant(flow: &Flow, (_, tenant, class): (&str, &str, &str)) -> bool {
 
 /// Where such mail goes.
 async fn route(node: &Explainer, asked: &v1::WhyRequest) -> RouteKey {
-    let via = node
-        .configured
-        .via(&asked.destination, u64::MAX, &asked.tenant, None);
-    // A sender's own smart host is found by the mail that went there.
-    if node.limits.rules().is_routed_by_sender(&asked.tenant) {
-        let has_mail = |next_hop: &Arc<NextHopQueue>| {
-            let is_its = |flow: &Arc<Flow>| *flow.tenant == *asked.tenant;
-            !next_hop.via.smart_hosts().is_empty()
-                && next_hop.has_seen(&asked.destination)
-                && next_hop.provider.flows().iter().any(is_its)
-        };
-        if let Some(next_hop) = node.next_hops.all().into_iter().find(has_mail) {
+    let sender = Some(&*asked.sender_domain).filter(|domain| !domain.is_empty());
+    let via = (node.configured).via(&asked.destination, u64::MAX, &asked.tenant, sender);
+    // Without a sender, the tenant's own smart host is found by the mail that went there.
+    if sender.is_none() && node.limits.rules().is_routed_by_sender(&asked.tenant) {
+        let is_own = |host: &SmartHost| host.owner.as_deref() == Some(&*asked.tenant);
+        let own = (node.next_hops).chosen(|via| via.smart_hosts().iter().any(is_own));
+        if let Some(next_hop) = own.iter().find(|one| one.has_seen(&asked.destination)) {
             return next_hop.via.clone();
         }
     }
@@ -175,7 +171,7 @@ fn hosts(via: &RouteKey) -> Vec<String> {
 fn destinations(
     sites: &Sites,
     via: &RouteKey,
-    provider: &Provider,
+    flows: &[Arc<Flow>],
     next_hops: &[Arc<NextHopQueue>],
 ) -> (Vec<String>, bool) {
     let mut all: BTreeSet<Arc<str>> = next_hops
@@ -188,7 +184,6 @@ fn destinations(
         };
         all.extend(sites.destinations(is_its));
     }
-    let flows = provider.flows();
     all.extend(
         flows
             .iter()

@@ -35,14 +35,19 @@ pub async fn warn(client: &QueueClient, selection: Selection<'_>) {
         return;
     }
     let known = known(client, selection.tenant).await;
-    for warning in warnings(selection, known.as_ref()) {
+    let mut warnings = warnings(selection, known.as_ref());
+    if let (None, Some(tenant)) = (&known, selection.tenant) {
+        let tenants = tenants(client).await;
+        warnings.extend(tenants.and_then(|tenants| of_tenant(tenant, &tenants)));
+    }
+    for warning in warnings {
         eprintln!("postroad: warning: {}", plain(&warning));
     }
 }
 
 /// Asks the delivery nodes, which have the configuration even where it comes from files. `None` if
 /// none answers, they are too old, or the caller is limited to one tenant.
-pub async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames> {
+async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames> {
     let request = WhyRequest {
         tenant: tenant.unwrap_or_default().to_owned(),
         names: true,
@@ -50,6 +55,20 @@ pub async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNa
     };
     let answer = tokio::time::timeout(TIMEOUT, client.why(request)).await;
     answer.ok()?.ok()?.names
+}
+
+/// The tenants that have a RelayDomain, which the queue knows also without a delivery node. `None`
+/// if it does not say.
+pub async fn tenants(client: &QueueClient) -> Option<Vec<String>> {
+    let view = tokio::time::timeout(TIMEOUT, client.config().writers_and_nodes()).await;
+    Some(view.ok()?.ok()?.tenants).filter(|tenants| !tenants.is_empty())
+}
+
+fn of_tenant(name: &str, known: &[String]) -> Option<String> {
+    (!has(known, name)).then(|| {
+        let hint = hint(name, known);
+        format!("unknown tenant {name}: no RelayDomain is in that namespace; {hint}")
+    })
 }
 
 fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String> {
@@ -73,12 +92,11 @@ fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String>
             .and_then(|name| of_destination(name, hosts)),
     );
     let Some(known) = known else { return all };
-    if let Some(tenant) = selection.tenant.filter(|name| !has(&known.tenants, name)) {
-        let hint = hint(tenant, &known.tenants);
-        all.push(format!(
-            "unknown tenant {tenant}: no RelayDomain is in that namespace; {hint}"
-        ));
-    }
+    all.extend(
+        selection
+            .tenant
+            .and_then(|name| of_tenant(name, &known.tenants)),
+    );
     for class in selection.classes {
         if !has(&known.classes, class) && !BUILT_IN_CLASSES.contains(&class.as_str()) {
             let hint = hint(class, &known.classes);

@@ -56,9 +56,9 @@ pub struct Resume {
 /// `postroad why`.
 #[derive(Debug, Args)]
 pub struct Why {
-    /// A recipient domain, an address (it counts as its domain), or a message id
+    /// A recipient domain, an address, or a message id [default: list the domains with the most mail]
     #[arg(value_name = "DOMAIN_OR_ID")]
-    pub subject: Subject,
+    pub subject: Option<Subject>,
     /// Only the mail of this tenant
     #[arg(long, value_name = "NAME", value_parser = tenant)]
     pub tenant: Option<String>,
@@ -77,6 +77,11 @@ pub struct Why {
 pub enum Subject {
     /// A domain in A-labels, or an address literal.
     Destination(String),
+    /// A recipient's address, with its domain in the form of `destination`.
+    Address {
+        address: String,
+        destination: String,
+    },
     /// A message, or one item of it.
     Message(Named),
 }
@@ -89,11 +94,18 @@ impl FromStr for Subject {
         if let Ok(named) = text.parse::<Named>() {
             return Ok(Subject::Message(named));
         }
-        let domain = match text.rsplit_once('@') {
-            Some((_, domain)) => domain.trim_end_matches('>'),
-            None => text,
+        let Some((local, domain)) = text.rsplit_once('@') else {
+            return destination(text).map(Subject::Destination);
         };
-        destination(domain).map(Subject::Destination)
+        let destination = destination(domain.trim_end_matches('>'))?;
+        let local = local.rsplit_once('<').map_or(local, |(_, local)| local);
+        if local.is_empty() {
+            return Ok(Subject::Destination(destination));
+        }
+        Ok(Subject::Address {
+            address: format!("{local}@{destination}"),
+            destination,
+        })
     }
 }
 
@@ -156,9 +168,19 @@ mod tests {
 
     #[test]
     fn the_subject_is_an_id_a_domain_or_an_address() {
-        for text in ["Example.COM.", "bob@example.com", "<\"a@b\"@Example.com>"] {
+        for text in ["Example.COM.", "@example.com"] {
             let domain = Subject::Destination("example.com".into());
             assert_eq!(text.parse::<Subject>(), Ok(domain), "{text}");
+        }
+        for (text, address) in [
+            ("Bob <Bob@example.com.>", "Bob@example.com"),
+            ("<\"a@b\"@Example.com>", "\"a@b\"@example.com"),
+        ] {
+            let expected = Subject::Address {
+                address: address.into(),
+                destination: "example.com".into(),
+            };
+            assert_eq!(text.parse::<Subject>(), Ok(expected), "{text}");
         }
         let id = "01ARZ3NDEKTSV4RRFFQ69G5FAV.2";
         let item = Subject::Message(id.parse().unwrap());

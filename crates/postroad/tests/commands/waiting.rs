@@ -1,5 +1,6 @@
 //! What commands say about mail that waits, and what they do to it.
 
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use free_port::free_port;
@@ -82,6 +83,15 @@ fn mail_that_waits_for_a_rate_is_listed_as_waiting_and_can_be_taken_back() {
         let limit = "waiting for a limit: smart host 127.0.0.1 is limited to 1 message an hour";
         assert_eq!(item["reason"], limit, "{item}");
     }
+    let parts = ["limited to 1 message an hour", "Waiting: 8 message(s)"];
+    wait_for(&place, &["why", "slow.example"], &parts);
+    // The other entry for the same server has no limit.
+    let other = said(&place.ask(&["why", "fast.example"]));
+    assert!(other.contains("Held by: nothing\n"), "{other}");
+    assert!(
+        other.contains(" 0 message(s) for fast.example\n"),
+        "{other}"
+    );
 
     let act = |action: &str| {
         let answer = json(&place, &["queue", action, "--all", "--yes"]);
@@ -94,6 +104,83 @@ fn mail_that_waits_for_a_rate_is_listed_as_waiting_and_can_be_taken_back() {
     assert_eq!(act("drop"), (Some(8), Some(0)));
     assert_eq!(json(&place, &["queue", "summary"])["messages"], 0);
     assert!(sink.is_silent_for(Duration::ZERO));
+    assert!(up.stop().success());
+}
+
+#[test]
+fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
+    let closed = free_port().unwrap();
+    // It accepts connections and never greets.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent_port = silent.local_addr().unwrap().port();
+    let place = relay(&host(closed, ""), &host(silent_port, ""));
+    let up = place.up(&[]);
+    assert_eq!(said(&place.ask(&["why"])), "no mail is waiting\n");
+    send(&place, "a", "bob@else.example", 2);
+    send(&place, "a", "bob@third.example", 1);
+    send(&place, "b", "bob@else.example", 1);
+
+    let text = wait_for(
+        &place,
+        &["why", "else.example"],
+        &["refused", "still connecting"],
+    );
+    let (of_a, of_b) = text.split_once("\n\n").expect("two routes");
+    for (block, port, count) in [(of_a, closed, 2), (of_b, silent_port, 1)] {
+        assert!(
+            block.contains(&format!("(hosts: 127.0.0.1:{port})")),
+            "{text}"
+        );
+        assert!(
+            block.contains(&format!("Waiting: {count} message(s)")),
+            "{text}"
+        );
+        assert!(!block.contains("Held by: nothing"), "{text}");
+    }
+    assert!(
+        !of_a.contains("Last error: -") && of_b.contains("Last error: -"),
+        "{text}"
+    );
+    assert_eq!(json(&place, &["why", "else.example"])["waiting"], 3);
+    let narrowed = json(&place, &["why", "else.example", "--tenant", "b"]);
+    assert_eq!(narrowed["waiting"], 1);
+
+    let overview = wait_for(&place, &["why"], &["third.example"]);
+    let first = overview.lines().nth(1).unwrap();
+    assert!(
+        first.starts_with("else.example") && first.contains("refused"),
+        "{overview}"
+    );
+
+    let why_eve = || said(&place.ask(&["why", "Eve@else.example"]));
+    assert!(!why_eve().contains("Suppressed"));
+    place.ask(&["suppress", "add", "eve@else.example", "--tenant", "b"]);
+    let text = why_eve();
+    assert!(
+        text.contains("on the suppression list of tenant b"),
+        "{text}"
+    );
+    place.ask(&["suppress", "add", "*@else.example", "--tenant", "a"]);
+    let text = why_eve();
+    assert!(text.contains("*@else.example is on the"), "{text}");
+    up.kill();
+}
+
+#[test]
+fn why_names_a_failing_dns_lookup() {
+    let place = relay("", "");
+    let up = place.up(&[]);
+    // The name server of these tests answers SERVFAIL.
+    send(&place, "a", "bob@else.example", 1);
+    wait_for(
+        &place,
+        &["queue", "list", "-o", "json"],
+        &["\"attempts\": 1"],
+    );
+    let reason = list(&place, &[])["items"][0]["reason"].clone();
+    let why = json(&place, &["why", "else.example"]);
+    assert_eq!(why["last_error"], reason, "{why}");
+    assert!(why["constraint"].is_object(), "{why}");
     assert!(up.stop().success());
 }
 

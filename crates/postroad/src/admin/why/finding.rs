@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use proto::v1::{
-    Constraint, ConstraintKind, DestinationSummary, SharedLimit, WhyRequest, WhyResponse,
+    Constraint, ConstraintKind, DestinationSummary, ItemSummary, SharedLimit, WhyRequest,
+    WhyResponse,
 };
 
 /// The seconds over which a node counts `NodeExplanation.accepted`.
@@ -12,7 +13,7 @@ const ACCEPTED_SECONDS: u64 = 10;
 const HOUR_SECONDS: u64 = 3_600;
 
 /// How it stands with the provider of one destination.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Finding {
     pub asked: WhyRequest,
     /// Usually one. Pools with different smart hosts name different ones.
@@ -29,12 +30,32 @@ pub struct Finding {
     pub connections: u64,
     /// What the provider took in the last seconds, as messages an hour.
     pub measured_per_hour: u64,
-    /// Items that wait or are leased, of all tenants and classes.
+    /// The destination's items that wait or are leased.
     pub waiting: u64,
-    /// Items that wait for a person; they are not in `waiting`.
+    /// Its items that wait for a person; they are not in `waiting`.
     pub held: u64,
+    /// `waiting` and `held` count all tenants and classes, although the question named one.
+    pub has_all_tenants: bool,
+    /// The destination has more items than were read and counted.
+    pub is_sampled: bool,
+    /// `waiting` together with the items of the provider's other destinations.
+    pub provider_waiting: u64,
     /// The provider has more destinations than were counted.
     pub at_least: bool,
+    /// Whose mail this is about, where the destination's mail takes several routes.
+    pub senders: Vec<String>,
+    pub failures: Option<Failures>,
+    /// Why the queue hands out none of some items, as the delivery nodes last told it.
+    pub paused: Option<String>,
+}
+
+/// The waiting items whose last attempt failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failures {
+    pub items: u64,
+    pub last_error: String,
+    /// When the first of them is due; `None` if all are in an attempt now.
+    pub next_try_ms: Option<u64>,
 }
 
 /// When the provider's queue will be empty.
@@ -45,6 +66,8 @@ pub enum Forecast {
     NoNode,
     /// Delivery is stopped, and no end of that is known.
     NoEnd,
+    /// The last attempt failed for all of the mail.
+    Failing,
     NoRate {
         pause_ms: u64,
     },
@@ -73,6 +96,7 @@ impl Finding {
             answering_nodes: answer.nodes.len(),
             silent_nodes: answer.silent_nodes,
             at_least: answer.more_destinations,
+            has_all_tenants: !asked.tenant.is_empty() || !asked.class.is_empty(),
             ..Finding::default()
         };
         for node in &answer.nodes {
@@ -103,10 +127,42 @@ impl Finding {
             .iter()
             .filter(|one| names.contains(one.destination.as_str()))
         {
-            found.waiting += one.waiting + one.leased;
-            found.held += one.held;
+            found.provider_waiting += one.waiting + one.leased;
+            if one.destination == asked.destination {
+                (found.waiting, found.held) = (one.waiting + one.leased, one.held);
+            }
         }
         found
+    }
+
+    /// Counts only these of the destination's items. `more`: not all were read.
+    pub fn narrow_to(&mut self, items: &[&ItemSummary], more: bool) {
+        let others = self.provider_waiting - self.waiting;
+        self.held = items.iter().filter(|item| item.state == "Held").count() as u64;
+        self.waiting = items.len() as u64 - self.held;
+        self.provider_waiting = others + self.waiting;
+        self.is_sampled = more;
+        self.at_least |= more;
+    }
+
+    /// Both have the same hosts and limits, and are stopped for the same reason, if at all.
+    pub fn is_same_route(&self, other: &Finding) -> bool {
+        let stop = |one: &Finding| one.stop().map(|stop| stop.text.clone());
+        self.hosts == other.hosts && self.limits == other.limits && stop(self) == stop(other)
+    }
+
+    /// One finding for all routes of a destination: the first that is held back, with the counts of
+    /// all.
+    pub fn total(routes: &[Finding]) -> Finding {
+        let mut all = routes.iter();
+        let first = all.find(|one| one.binding.is_some() || one.failures.is_some());
+        let first = first.or(routes.first()).cloned().unwrap_or_default();
+        Finding {
+            waiting: routes.iter().map(|one| one.waiting).sum(),
+            held: routes.iter().map(|one| one.held).sum(),
+            senders: Vec::new(),
+            ..first
+        }
     }
 
     /// Messages a second that the provider takes now.
@@ -119,8 +175,11 @@ impl Finding {
         if self.answering_nodes == 0 {
             return Forecast::NoNode;
         }
-        if self.waiting == 0 && !self.at_least {
+        if self.provider_waiting == 0 && !self.at_least {
             return Forecast::Empty;
+        }
+        if (self.failures.as_ref()).is_some_and(|failed| failed.items >= self.waiting) {
+            return Forecast::Failing;
         }
         let pause_ms = match self.stop().map(|stop| stop.left_ms) {
             Some(0) => return Forecast::NoEnd,
@@ -129,7 +188,7 @@ impl Finding {
         let Some((per_hour, basis)) = self.rate() else {
             return Forecast::NoRate { pause_ms };
         };
-        let sending_ms = self.waiting.saturating_mul(HOUR_SECONDS * 1_000) / per_hour;
+        let sending_ms = self.provider_waiting.saturating_mul(HOUR_SECONDS * 1_000) / per_hour;
         Forecast::In {
             total_ms: pause_ms.saturating_add(sending_ms),
             pause_ms,

@@ -1,6 +1,8 @@
-//! `postroad why`: what holds back the mail for a domain, or one message. Only this file asks the queue.
+//! `postroad why`: what holds back the mail for a domain, or one message.
 //!
 //! ```text
+//! domain.rs   asks about the mail of one domain
+//! overview.rs the domains with the most mail
 //! finding.rs  the answers of all delivery nodes as one, and when the queue will be empty
 //! shown.rs    a finding for people and for programs
 //! items.rs    what an item waits for
@@ -8,17 +10,21 @@
 
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::QueueClient;
-use proto::v1::{DestinationSummary, ItemSummary, WhyRequest};
+use proto::v1::{DestinationSummary, ItemSummary};
 use serde_json::{Value, json};
+use suppression::{Entry, Table};
 
+use super::names::{self, Selection};
 use super::table::plain;
 use super::{connect, now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::pacing::{Subject, Why};
 use crate::settings::{Named, Output};
 
+mod domain;
 mod finding;
 mod items;
+mod overview;
 mod shown;
 #[cfg(test)]
 mod tests;
@@ -26,7 +32,7 @@ mod tests;
 use finding::Finding;
 use items::Stage;
 
-/// Items of a message that are asked about at once. Each question waits up to two seconds for a silent node.
+/// Questions that are asked at once. Each waits up to two seconds for a silent node.
 const CONCURRENCY: usize = 8;
 
 /// Asks and explains.
@@ -35,30 +41,86 @@ const CONCURRENCY: usize = 8;
 /// Code 1 when the queue does not know the message.
 pub async fn run(settings: Why) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let destination = match &settings.subject {
-        Subject::Message(named) => return message(&client, *named, &settings).await,
-        Subject::Destination(destination) => destination.clone(),
-    };
-    if !destination.contains(['.', ':']) {
-        eprintln!(
-            "postroad: {destination} is taken as a recipient domain; for a provider name one of its domains, and a message id \
-             has 26 letters and digits"
-        );
+    match &settings.subject {
+        None => overview::run(&client, &settings).await,
+        Some(Subject::Message(named)) => message(&client, *named, &settings).await,
+        Some(Subject::Destination(name)) => destination(&client, name, None, &settings).await,
+        Some(Subject::Address {
+            address,
+            destination: name,
+        }) => destination(&client, name, Some(address), &settings).await,
     }
-    let request = WhyRequest {
+}
+
+fn selection<'a>(settings: &'a Why, destination: Option<&'a str>) -> Selection<'a> {
+    Selection {
+        tenant: settings.tenant.as_deref(),
+        classes: settings.class.as_slice(),
         destination,
-        tenant: settings.tenant.unwrap_or_default(),
-        class: settings.class.unwrap_or_default(),
-        ..WhyRequest::default()
-    };
-    let answer = client.why(request.clone()).await?;
-    let queued = client.admin().summary(0).await?.destinations;
-    let finding = Finding::new(&request, &answer, &queued);
-    match settings.output {
-        Output::Json => print_json(&shown::to_json(&finding, now_ms())),
-        Output::Table => print!("{}", shown::text(&finding, now_ms())),
+        provider: None,
     }
+}
+
+async fn destination(
+    client: &QueueClient,
+    name: &str,
+    address: Option<&str>,
+    settings: &Why,
+) -> Result<(), Failure> {
+    let queued = client.admin().summary(0).await?.destinations;
+    let routes = domain::explain(client, name, settings, &queued, domain::ITEMS_MAX).await?;
+    let total = Finding::total(&routes);
+    if total.waiting + total.held == 0 {
+        names::warn(client, selection(settings, Some(name))).await;
+        if !name.contains(['.', ':']) {
+            eprintln!("postroad: if you meant a message: an id has 26 letters and digits");
+        }
+    }
+    let suppressed = match address {
+        Some(address) => suppressions(client, address, settings).await?,
+        None => Vec::new(),
+    };
+    let now = now_ms();
+    if settings.output == Output::Json {
+        let mut all = shown::to_json(&total, now);
+        all["routes"] = routes.iter().map(|one| shown::to_json(one, now)).collect();
+        all["suppressed"] = suppressed.iter().map(shown::suppression_json).collect();
+        print_json(&all);
+        return Ok(());
+    }
+    for entry in &suppressed {
+        print!("{}", shown::suppression(entry));
+    }
+    let blocks: Vec<String> = routes.iter().map(|one| shown::text(one, now)).collect();
+    print!("{}", blocks.join("\n"));
     Ok(())
+}
+
+/// The entries that suppress an address, on the list of the chosen tenant or of any.
+async fn suppressions(
+    client: &QueueClient,
+    address: &str,
+    settings: &Why,
+) -> Result<Vec<Entry>, Failure> {
+    // What is not an address cannot be on a list.
+    let Ok(address) = suppression::normalize_address(address) else {
+        return Ok(Vec::new());
+    };
+    if !client.records().available() {
+        return Ok(Vec::new());
+    }
+    let tenants = match &settings.tenant {
+        Some(tenant) => vec![tenant.clone()],
+        None => names::tenants(client).await.unwrap_or_else(|| {
+            let default = resource::DEFAULT_NAMESPACE;
+            eprintln!("postroad: warning: only the suppression list of the tenant {default} was searched; name another with --tenant");
+            vec![default.to_owned()]
+        }),
+    };
+    let lists = Table::open(client).await?;
+    let lookups = stream::iter(&tenants).map(|tenant| lists.covering(tenant, &address));
+    let found: Vec<Vec<Entry>> = lookups.buffered(CONCURRENCY).try_collect().await?;
+    Ok(found.into_iter().flatten().collect())
 }
 
 async fn message(client: &QueueClient, named: Named, settings: &Why) -> Result<(), Failure> {
@@ -101,12 +163,7 @@ async fn ask(
     if !Stage::of(item, now).depends_on_provider() {
         return Ok(None);
     }
-    let request = WhyRequest {
-        destination: item.destination.clone(),
-        tenant: item.tenant.clone(),
-        class: item.class.clone(),
-        ..WhyRequest::default()
-    };
+    let request = domain::request(item, &item.class);
     let answer = client.why(request.clone()).await?;
     Ok(Some(Finding::new(&request, &answer, queued)))
 }

@@ -2,6 +2,7 @@
 
 use proto::v1::{Constraint, ConstraintKind, SharedLimit};
 use serde_json::{Value, json};
+use suppression::{Entry, format_time};
 
 use super::finding::{Basis, Finding, Forecast};
 use crate::admin::history::text::{or, time_ahead};
@@ -16,21 +17,56 @@ pub fn lines(lines: &[(&str, String)]) -> String {
     text
 }
 
-/// The same eight lines, whatever was found.
+const RETRY_FIELD: &str = "spec.retry of the RelayCluster";
+
+/// The same nine lines, whatever was found. One of several routes begins with its senders.
 pub fn text(found: &Finding, now: u64) -> String {
-    let binding = found.binding.as_ref();
-    let set_by = binding.map(|binding| binding.set_by.clone());
-    let until = binding.map(|binding| until(binding, now));
-    lines(&[
+    let (set_by, until) = match (&found.binding, &found.failures) {
+        (Some(binding), _) => (binding.set_by.clone(), until(binding, now)),
+        (None, Some(failures)) => {
+            let next = failures.next_try_ms.map(|at| {
+                let at = time_ahead(at.max(now), now);
+                format!("the next retry at {at}; `postroad queue retry` makes the mail due now")
+            });
+            (RETRY_FIELD.to_owned(), next.unwrap_or_default())
+        }
+        (None, None) => Default::default(),
+    };
+    let last_error = found.failures.as_ref().map(|it| it.last_error.clone());
+    let mut all = Vec::new();
+    if !found.senders.is_empty() {
+        all.push(("Mail from", found.senders.join(", ")));
+    }
+    all.extend([
         ("Provider", provider(found)),
         ("Held by", held_by(found)),
-        ("Set by", set_by.unwrap_or_default()),
-        ("Until", until.unwrap_or_default()),
+        ("Set by", set_by),
+        ("Until", until),
+        ("Last error", last_error.unwrap_or_default()),
         ("Limits", limits(found)),
         ("Now", activity(found)),
         ("Waiting", waiting(found)),
         ("Empty", empty(found, now)),
-    ])
+    ]);
+    lines(&all)
+}
+
+/// The line for an entry that suppresses the address that was asked about.
+pub fn suppression(entry: &Entry) -> String {
+    let (address, tenant, cause) = (&entry.address, &entry.tenant, entry.cause.as_str());
+    let end = entry.expires_ms.map_or("it is removed".into(), format_time);
+    let text = format!(
+        "{address} is on the suppression list of tenant {tenant} ({cause}) until {end}, so that \
+         tenant's mail to it is not sent; see `postroad suppress remove`"
+    );
+    lines(&[("Suppressed", text)])
+}
+
+pub fn suppression_json(entry: &Entry) -> Value {
+    json!({
+        "tenant": entry.tenant, "address": entry.address, "cause": entry.cause.as_str(),
+        "expires_ms": entry.expires_ms,
+    })
 }
 
 fn provider(found: &Finding) -> String {
@@ -42,7 +78,7 @@ fn provider(found: &Finding) -> String {
     }
 }
 
-fn held_by(found: &Finding) -> String {
+pub fn held_by(found: &Finding) -> String {
     if found.answering_nodes == 0 {
         let cause = match found.silent_nodes {
             0 => "none is connected to the queue".to_owned(),
@@ -53,7 +89,18 @@ fn held_by(found: &Finding) -> String {
         );
     }
     let Some(binding) = &found.binding else {
-        return "nothing".into();
+        return match (&found.failures, &found.paused) {
+            (Some(failed), _) => format!(
+                "failed attempts; {} message(s) wait for a retry after: {}",
+                failed.items, failed.last_error
+            ),
+            (None, Some(paused)) => paused.clone(),
+            (None, None) if found.held > 0 => format!(
+                "a hold on {} message(s); `postroad queue list --state held` says why",
+                found.held
+            ),
+            (None, None) => "nothing".into(),
+        };
     };
     let text = or(&binding.text, kind_name(binding));
     let (bound, involved) = (found.bound_nodes, found.involved_nodes);
@@ -124,17 +171,21 @@ fn activity(found: &Finding) -> String {
 }
 
 fn waiting(found: &Finding) -> String {
-    let least = if found.at_least { "at least " } else { "" };
-    let whom = match found.providers.is_empty() {
-        true => found.asked.destination.as_str(),
-        false => "this provider",
-    };
-    let mut text = format!("{least}{} message(s) for {whom}", found.waiting);
-    if !found.asked.tenant.is_empty() || !found.asked.class.is_empty() {
+    let least = |is_cut: bool| if is_cut { "at least " } else { "" };
+    let (count, destination) = (found.waiting, &found.asked.destination);
+    let mut text = format!(
+        "{}{count} message(s) for {destination}",
+        least(found.is_sampled)
+    );
+    if found.has_all_tenants {
         text += ", of all tenants and classes";
     }
     if found.held > 0 {
         text += &format!("; {} more are held until they are released", found.held);
+    }
+    if found.provider_waiting > count {
+        let (least, all) = (least(found.at_least), found.provider_waiting);
+        text += &format!("; {least}{all} for all domains of this provider");
     }
     text
 }
@@ -148,6 +199,7 @@ fn empty(found: &Finding, now: u64) -> String {
         Forecast::Empty => return "now".into(),
         Forecast::NoNode => return "unknown, as no delivery node answered".into(),
         Forecast::NoEnd => return "unknown, as delivery is stopped and that has no end yet".into(),
+        Forecast::Failing => return "unknown, as attempts fail".into(),
         Forecast::NoRate { pause_ms } => {
             format!(
                 "unknown{}: no rate is declared, and none is measured now",
@@ -213,6 +265,14 @@ pub fn to_json(found: &Finding, now: u64) -> Value {
             "per_hour": binding.per_hour, "nodes": found.bound_nodes,
         })
     });
+    let retry = found.failures.as_ref().map(|failed| {
+        json!({
+            "kind": "retry", "text": failed.last_error, "set_by": RETRY_FIELD,
+            "until_ms": failed.next_try_ms, "per_hour": 0, "nodes": 0,
+        })
+    });
+    let constraint = constraint.or(retry);
+    let last_error = found.failures.as_ref().map(|failed| &failed.last_error);
     let one = |limit: &SharedLimit| {
         json!({
             "key": limit.key, "field": limit.field, "connections": limit.connections,
@@ -223,12 +283,13 @@ pub fn to_json(found: &Finding, now: u64) -> Value {
     let empty_ms = match found.forecast() {
         Forecast::Empty => Some(now),
         Forecast::In { total_ms, .. } => Some(now.saturating_add(total_ms)),
-        Forecast::NoNode | Forecast::NoEnd | Forecast::NoRate { .. } => None,
+        Forecast::NoNode | Forecast::NoEnd | Forecast::Failing | Forecast::NoRate { .. } => None,
     };
     json!({
         "destination": found.asked.destination, "providers": found.providers, "hosts": found.hosts,
         "constraint": constraint, "limits": limits, "nodes": found.answering_nodes, "silent_nodes": found.silent_nodes,
         "connections": found.connections, "per_second": found.measured_per_second(),
         "waiting": found.waiting, "held": found.held, "at_least": found.at_least, "empty_ms": empty_ms,
+        "provider_waiting": found.provider_waiting, "last_error": last_error, "senders": found.senders,
     })
 }

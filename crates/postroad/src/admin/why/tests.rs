@@ -69,7 +69,7 @@ fn find(answer: &WhyResponse) -> Finding {
 #[track_caller]
 fn assert_says(found: &Finding, parts: &[&str]) {
     let said = text(found, 0);
-    assert_eq!(said.lines().count(), 8, "{said}");
+    assert_eq!(said.lines().count(), 9, "{said}");
     for part in parts {
         assert!(said.contains(part), "{part:?} is not in:\n{said}");
     }
@@ -87,9 +87,10 @@ fn a_rate_binds_and_gives_the_forecast() {
          Held by: Rate\n\
          Set by: a rule\n\
          Until: less mail waits, or the limit is raised\n\
+         Last error: -\n\
          Limits: provider gmail: 5 connection(s), 10 a second (spec.pacing)\n\
          Now: 4 connection(s), 9.8 messages a second, on 2 delivery node(s)\n\
-         Waiting: 6000 message(s) for this provider\n\
+         Waiting: 3000 message(s) for a.example; 6000 for all domains of this provider\n\
          Empty: about 1970-01-01T00:10:00Z (in 10m 0s), at the allowed rate of 10 a second; \
          deferred mail waits for its own retry time\n"
     );
@@ -103,7 +104,7 @@ fn without_a_constraint_the_measured_rate_counts() {
     let mut found = find(&answer(vec![node(25)]));
     let rate = "(in 40m 0s), at the measured rate of 2.5 a second";
     assert_says(&found, &["Held by: nothing\nSet by: -\nUntil: -\n", rate]);
-    found.waiting = 0;
+    (found.waiting, found.provider_waiting) = (0, 0);
     assert_says(&found, &["Empty: now\n"]);
 }
 
@@ -197,11 +198,12 @@ fn what_was_not_counted_is_said() {
         silent_nodes: 1,
         ..answer(vec![node(10)])
     });
-    found.asked.tenant = "shop".into();
+    found.has_all_tenants = true;
     found.held = 3;
     let parts = [
         "; 1 more did not answer\n",
-        "Waiting: at least 6000 message(s) for this provider, of all tenants and classes; 3 more are held",
+        "Waiting: 3000 message(s) for a.example, of all tenants and classes; 3 more are held",
+        "; at least 6000 for all domains of this provider\n",
         "Empty: not before ",
     ];
     assert_says(&found, &parts);

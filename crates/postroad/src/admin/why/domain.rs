@@ -1,0 +1,195 @@
+//! What holds back the mail for one domain: its items in the queue, and what the delivery nodes say
+//! about each route that they take.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use events::Kind;
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::v1::{DestinationSummary, ItemFilter, ItemSummary, WhyRequest};
+use proto::{QueueClient, WAITING_FOR_LIMIT};
+
+use super::CONCURRENCY;
+use super::finding::{Failures, Finding};
+use crate::admin::item::{due_ms, tries};
+use crate::failure::Failure;
+use crate::settings::pacing::Why;
+
+/// Items that are read: ten pages.
+pub const ITEMS_MAX: usize = 10_000;
+/// Pairs of tenant and sender domain whose route is asked for: two rounds of questions.
+const SENDERS_MAX: usize = 2 * CONCURRENCY;
+/// Recent deferrals that are searched for one of the items.
+const EVENTS_MAX: usize = 100;
+/// A slow history delays the answer by at most this.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The question about the route of an item.
+pub fn request(item: &ItemSummary, class: &str) -> WhyRequest {
+    WhyRequest {
+        destination: item.destination.clone(),
+        tenant: item.tenant.clone(),
+        class: class.to_owned(),
+        sender_domain: sender_domain(item).to_owned(),
+        names: false,
+    }
+}
+
+fn sender_domain(item: &ItemSummary) -> &str {
+    item.return_path.rsplit_once('@').unwrap_or_default().1
+}
+
+/// Up to `limit` unfinished items of the chosen tenant and class, and whether there may be more.
+pub async fn list(
+    client: &QueueClient,
+    destination: &str,
+    settings: &Why,
+    limit: usize,
+) -> Result<(Vec<ItemSummary>, bool), Failure> {
+    let filter = ItemFilter {
+        destination: destination.to_owned(),
+        tenant: settings.tenant.clone().unwrap_or_default(),
+        ..ItemFilter::default()
+    };
+    let (mut items, more) = client.admin().list(&filter, limit).await?;
+    let class = settings.class.as_ref();
+    items.retain(|item| item.state != "Settled" && class.is_none_or(|class| *class == item.class));
+    Ok((items, more))
+}
+
+/// One finding for each route of the domain's mail, the fullest first. There is at least one.
+pub async fn explain(
+    client: &QueueClient,
+    destination: &str,
+    settings: &Why,
+    queued: &[DestinationSummary],
+    limit: usize,
+) -> Result<Vec<Finding>, Failure> {
+    // A list reads the whole queue if it finds nothing.
+    let (items, more) = if queued.iter().any(|one| one.destination == destination) {
+        list(client, destination, settings, limit).await?
+    } else {
+        (Vec::new(), false)
+    };
+    let class = settings.class.as_deref().unwrap_or_default();
+    let mut senders: BTreeMap<(&str, &str), Vec<&ItemSummary>> = BTreeMap::new();
+    for item in &items {
+        let sender = (item.tenant.as_str(), sender_domain(item));
+        senders.entry(sender).or_default().push(item);
+    }
+    let mut senders: Vec<Vec<&ItemSummary>> = senders.into_values().collect();
+    senders.sort_by_key(|items| Reverse(items.len()));
+    let firsts = senders.iter().take(SENDERS_MAX);
+    let mut requests: Vec<WhyRequest> = firsts.map(|all| request(all[0], class)).collect();
+    if requests.is_empty() {
+        requests.push(WhyRequest {
+            destination: destination.to_owned(),
+            tenant: settings.tenant.clone().unwrap_or_default(),
+            class: class.to_owned(),
+            ..WhyRequest::default()
+        });
+    }
+    let questions = stream::iter(requests).map(|request| async move {
+        let answer = client.why(request.clone()).await?;
+        Ok::<_, Failure>(Finding::new(&request, &answer, queued))
+    });
+    let answers: Vec<Finding> = questions.buffered(CONCURRENCY).try_collect().await?;
+
+    let routes = by_route(answers, senders);
+    let has_several = routes.len() > 1;
+    let is_narrowed = has_several || settings.tenant.is_some() || settings.class.is_some();
+    let mut findings = Vec::new();
+    for (mut finding, items) in routes {
+        finding.has_all_tenants = false;
+        if is_narrowed {
+            finding.narrow_to(&items, more);
+        }
+        if has_several {
+            finding.senders = describe_senders(&items);
+        }
+        finding.failures = failures(client, &items).await;
+        let mut paused = items.iter().filter(|item| !item.paused.is_empty());
+        finding.paused = paused.next().map(|item| item.paused.clone());
+        findings.push(finding);
+    }
+    Ok(findings)
+}
+
+/// Joins the senders whose answers describe the same route. A sender without an answer joins the
+/// first route of its tenant, or else the fullest.
+fn by_route(
+    answers: Vec<Finding>,
+    senders: Vec<Vec<&ItemSummary>>,
+) -> Vec<(Finding, Vec<&ItemSummary>)> {
+    let mut routes: Vec<(Finding, Vec<&ItemSummary>)> = Vec::new();
+    let mut senders = senders.into_iter();
+    for answer in answers {
+        let items = senders.next().unwrap_or_default();
+        match routes
+            .iter_mut()
+            .find(|(one, _)| one.is_same_route(&answer))
+        {
+            Some((_, all)) => all.extend(items),
+            None => routes.push((answer, items)),
+        }
+    }
+    for items in senders {
+        let mut tenants = routes.iter().map(|(one, _)| &one.asked.tenant);
+        let at = tenants.position(|tenant| *tenant == items[0].tenant);
+        routes[at.unwrap_or(0)].1.extend(items);
+    }
+    routes
+}
+
+/// `a.example of tenant a`, for each sender domain.
+fn describe_senders(items: &[&ItemSummary]) -> Vec<String> {
+    let describe = |item: &&ItemSummary| match sender_domain(item) {
+        "" => format!("<> of tenant {}", item.tenant),
+        domain => format!("{domain} of tenant {}", item.tenant),
+    };
+    let mut all: Vec<String> = items.iter().map(describe).collect();
+    all.sort();
+    all.dedup();
+    all.truncate(SENDERS_MAX);
+    all
+}
+
+async fn failures(client: &QueueClient, items: &[&ItemSummary]) -> Option<Failures> {
+    let has_failed = |item: &&ItemSummary| {
+        let is_error = !item.reason.is_empty() && !item.reason.starts_with(WAITING_FOR_LIMIT);
+        is_error && item.state != "Held" && tries(item) > 0
+    };
+    let failed: Vec<&ItemSummary> = items.iter().copied().filter(has_failed).collect();
+    // Retries get rarer with age, so without a history the youngest item is the best guess.
+    let mut last = *failed.iter().max_by_key(|item| item.arrived_ms)?;
+    if failed.iter().any(|item| item.reason != last.reason) {
+        last = last_deferred(client, &failed).await.unwrap_or(last);
+    }
+    let waiting = failed.iter().filter(|item| item.state == "Waiting");
+    Some(Failures {
+        items: failed.len() as u64,
+        last_error: last.reason.clone(),
+        next_try_ms: waiting.map(|item| due_ms(item)).min(),
+    })
+}
+
+/// The item with the latest deferral in the history. The queue keeps no times of attempts.
+async fn last_deferred<'a>(
+    client: &QueueClient,
+    items: &[&'a ItemSummary],
+) -> Option<&'a ItemSummary> {
+    let filter = events::Filter {
+        recipient: Some(format!("@{}", items.first()?.destination)),
+        kinds: vec![Kind::Deferred],
+        since_ms: items.iter().map(|item| item.arrived_ms).min()?,
+        ..events::Filter::default()
+    };
+    let history = client.history();
+    let events = tokio::time::timeout(HISTORY_TIMEOUT, history.find(&filter, EVENTS_MAX)).await;
+    events.ok()?.ok()?.iter().rev().find_map(|event| {
+        let message = proto::ulid_bytes(event.message);
+        let mut items = items.iter().copied();
+        items.find(|item| item.item.as_ref().is_some_and(|id| id.message == message))
+    })
+}
