@@ -18,6 +18,10 @@ impl Domain {
     /// Parses a domain; U-labels (RFC 5890) become A-labels. A final dot says that the name is complete, which it is always here.
     pub fn parse(text: &str) -> Result<Domain, AddressError> {
         if !text.is_ascii() {
+            // Before Punycode, which takes quadratic time. A character has at most four bytes.
+            if text.len() > 4 * DOMAIN_BYTES_MAX {
+                return Err(AddressError::DomainTooLong);
+            }
             let ascii = Uts46::new()
                 .to_ascii(
                     text.as_bytes(),
@@ -160,5 +164,19 @@ impl fmt::Display for Destination {
 impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_oversized_name_is_refused_before_it_is_converted() {
+        // The conversion drops soft hyphens, so both names would become `a.example`.
+        let name = |hyphens: usize| format!("a{}.example", "\u{ad}".repeat(hyphens));
+        assert_eq!(Domain::parse(&name(200)).unwrap().as_str(), "a.example");
+        let refused = Domain::parse(&name(600)).err();
+        assert_eq!(refused, Some(AddressError::DomainTooLong));
     }
 }
