@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 const COLUMNS: usize = 76;
 /// Octets that fill a line of base64.
 const BASE64_OCTETS: usize = COLUMNS / 4 * 3;
-const HEXADECIMAL: &[u8; 16] = b"0123456789ABCDEF";
+pub(crate) const HEXADECIMAL: &[u8; 16] = b"0123456789ABCDEF";
 
 /// `=XX`.
 pub(crate) fn escape(octet: u8, out: &mut Vec<u8>) {

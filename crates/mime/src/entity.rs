@@ -69,7 +69,7 @@ pub(crate) struct Entity {
 }
 
 impl Entity {
-    /// `None`: two readers could understand it in two ways.
+    /// `None`: two readers could understand it in two ways, or it has too many parameters.
     pub(crate) fn read(block: &[u8], place: Place) -> Option<Entity> {
         let is_message = place == Place::Message;
         let of = |kind, encoding| Entity {
@@ -83,12 +83,13 @@ impl Entity {
         let one = |name: &[u8]| {
             let mut all = fields(block).filter(|field| field.is(name));
             let first = all.next().map_or(&b""[..], |field| field.value);
-            let same = |other: Field<'_>| other.value.trim_ascii() == first.trim_ascii();
+            let first = first.trim_ascii();
+            let same = |other: Field<'_>| other.value.trim_ascii() == first;
             all.all(same).then_some(first)
         };
-        let (media_type, parameters) = parameters::read(one(b"Content-Type")?);
+        let (media_type, parameters) = parameters::read(one(b"Content-Type")?)?;
         let encoding = one(b"Content-Transfer-Encoding")?;
-        let encoding = encoding.trim_ascii().to_ascii_lowercase();
+        let encoding = encoding.to_ascii_lowercase();
         let mut words = encoding.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
         // Some write it in quotes.
         let encoding = match words.find(|word| !word.is_empty()).unwrap_or_default() {

@@ -115,6 +115,21 @@ pub(crate) fn rewrite(block: &[u8], takes: Takes, change: Change, out: &mut Vec<
     }
 }
 
+/// The most bytes that [`rewrite`] adds to a block to declare an encoding and a character set.
+pub(crate) fn growth_if_encoded(block: &[u8]) -> usize {
+    let longest = Change {
+        encoding: Some("quoted-printable"),
+        charset: Some("windows-1252"),
+        version: true,
+        is_ascii: false,
+    };
+    let content_type = fields(block).find(|field| field.is(b"Content-Type"));
+    let before = content_type.map_or(&b""[..], |field| field.whole);
+    let mut after = Vec::new();
+    rewrite(before, Takes::default(), longest, &mut after);
+    after.len().saturating_sub(before.len())
+}
+
 fn encoding_field(encoding: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(format!("Content-Transfer-Encoding: {encoding}\r\n").as_bytes());
 }

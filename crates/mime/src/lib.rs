@@ -17,6 +17,9 @@
 //!
 //! **Invariant:** what somebody signed or encrypted passes octet for octet, with all that is in it.
 //!
+//! **Invariant:** time and memory are linear in the message, and the result is at most
+//! [`converted_bytes_max`] long.
+//!
 //! A message beyond the limits below, or one that two readers could understand in two ways, gets an empty plan: it is sent as it is.
 
 mod encode;
@@ -46,6 +49,19 @@ pub const BOUNDARY_BYTES_MAX: usize = 250;
 /// Octets of the header block of a message or part, which is the only thing that is held in memory. An edge lets in half of it, and
 /// puts its own field before.
 pub const HEADER_BYTES_MAX: usize = 2 * mail::limits::HEADER_BYTES_MAX;
+/// Parameters of one field. A file name of 255 characters needs about 40 sections.
+pub const PARAMETERS_MAX: usize = 1000;
+/// Bytes by which all headers together may grow, for each byte of the message. Very short words
+/// and parts grow more than tenfold, but real mail is not made of these alone.
+const HEADER_GROWTH_FACTOR: u64 = 2;
+/// Bytes by which headers may grow in addition, so that a small message is always converted.
+const HEADER_GROWTH_BYTES: u64 = 32 * 1024;
+
+/// The largest result, in bytes, of converting a message of `bytes` bytes.
+pub fn converted_bytes_max(bytes: u64) -> u64 {
+    // Quoted-printable, the widest encoding of a body, takes a little over three bytes for one.
+    (4 + HEADER_GROWTH_FACTOR) * bytes + HEADER_GROWTH_BYTES
+}
 
 /// What a next hop takes. Lines above 998 octets are never sent: any host may refuse or break them, and none says so beforehand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

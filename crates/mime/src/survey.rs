@@ -1,11 +1,11 @@
 //! The first reading: what has to change.
 
-use crate::Takes;
 use crate::encode::Encoder;
 use crate::entity::{Charset, Encoding, Entity, Kind};
 use crate::header::{self, Change, is_too_much};
 use crate::look::Look;
 use crate::walk::{Visitor, Walk};
+use crate::{HEADER_GROWTH_BYTES, HEADER_GROWTH_FACTOR, Takes};
 
 /// Octets of a text in which it may name its character set (HTML: "within the first 1024 bytes").
 const PROLOGUE_BYTES: usize = 1024;
@@ -69,6 +69,7 @@ impl Plan {
 pub struct Survey {
     walk: Walk,
     findings: Findings,
+    message_bytes: u64,
 }
 
 impl Survey {
@@ -84,12 +85,16 @@ impl Survey {
                 actions: Vec::new(),
                 is_needed: false,
                 eight_bit_stays: false,
+                header_growth: 0,
+                growth_if_encoded: 0,
             },
+            message_bytes: 0,
         }
     }
 
     /// Takes the next piece.
     pub fn push(&mut self, piece: &[u8]) {
+        self.message_bytes += piece.len() as u64;
         self.walk.push(piece, &mut self.findings);
     }
 
@@ -97,7 +102,8 @@ impl Survey {
     pub fn finish(mut self) -> Plan {
         self.walk.finish(&mut self.findings);
         let found = self.findings;
-        if self.walk.is_unclear() || !found.is_needed {
+        let growth_max = HEADER_GROWTH_FACTOR * self.message_bytes + HEADER_GROWTH_BYTES;
+        if self.walk.is_unclear() || !found.is_needed || found.header_growth > growth_max {
             return Plan::default();
         }
         Plan {
@@ -130,6 +136,10 @@ struct Findings {
     is_needed: bool,
     /// Octets above 127 will be in the result.
     eight_bit_stays: bool,
+    /// Bytes that the conversion adds to the headers read so far.
+    header_growth: u64,
+    /// Further bytes that the current header gains if its body is encoded.
+    growth_if_encoded: u64,
 }
 
 impl Visitor for Findings {
@@ -143,12 +153,17 @@ impl Visitor for Findings {
             (_, Encoding::None) => Body::Other,
             (_, encoding) => Body::Encoded(encoding),
         };
+        self.growth_if_encoded = match self.body {
+            Body::Text(_) | Body::Fields | Body::Other => header::growth_if_encoded(fields) as u64,
+            Body::Beside | Body::Sealed | Body::Encoded(_) => 0,
+        };
         if entity.kind == Kind::Sealed || !is_too_much(fields, self.takes) {
             self.eight_bit_stays |= !fields.is_ascii();
             return;
         }
         let mut after = Vec::with_capacity(2 * fields.len());
         header::rewrite(fields, self.takes, Change::default(), &mut after);
+        self.header_growth += after.len().saturating_sub(fields.len()) as u64;
         self.is_needed |= after != fields;
         self.eight_bit_stays |= !after.is_ascii();
     }
@@ -185,6 +200,9 @@ impl Visitor for Findings {
             None => self.eight_bit_stays |= eight_bit,
             Some(action) => {
                 self.is_needed = true;
+                if action.change().encoding.is_some() {
+                    self.header_growth += self.growth_if_encoded;
+                }
                 self.actions.push((self.events, action));
             }
         }

@@ -290,6 +290,18 @@ fn what_is_beyond_a_limit_or_can_be_read_in_two_ways_stays() {
         )
     };
     let fields = |octets: usize| format!("{}\r\n\u{fc}\r\n", "X: y\r\n".repeat(octets / 6));
+    let parameters = |count| {
+        format!(
+            "Content-Type: text/plain{}\r\n\r\n\u{fc}\r\n",
+            ";\r\n a=b".repeat(count)
+        )
+    };
+    let tiny_parts = |count| {
+        format!(
+            "Content-Type: multipart/mixed; boundary=b\r\n\r\n{}",
+            "--b\r\n\r\n\u{fc}\r\n".repeat(count)
+        )
+    };
     let twice = |other: &str| {
         format!(
             "Content-Transfer-Encoding: 8bit\r\nContent-Transfer-Encoding: {other}\r\n\r\n\u{fc}\r\n"
@@ -309,6 +321,10 @@ fn what_is_beyond_a_limit_or_can_be_read_in_two_ways_stays() {
         (parts(mime::PARTS_MAX as usize), false),
         (fields(mime::HEADER_BYTES_MAX - 100), true),
         (fields(mime::HEADER_BYTES_MAX + 100), false),
+        (parameters(mime::PARAMETERS_MAX), true),
+        (parameters(mime::PARAMETERS_MAX + 1), false),
+        (tiny_parts(300), true),
+        (tiny_parts(1000), false),
         (twice("8bit"), true),
         (twice("base64"), false),
         (behind(""), true),
@@ -396,4 +412,12 @@ fn time_is_linear_in_the_size() {
             assert!(took < Duration::from_secs(2), "{name} {one:?}: {took:?}");
         }
     }
+    // Every repetition of the field is compared with the first one.
+    let padding = " ".repeat(250_000);
+    let repeated = "Content-Type:\r\n".repeat(16_000);
+    let text = format!("Content-Type:{padding}\r\n{repeated}\r\n\u{fc}\r\n");
+    let start = Instant::now();
+    sent(&text, Takes::default());
+    let took = start.elapsed();
+    assert!(took < Duration::from_secs(2), "repeated field: {took:?}");
 }

@@ -10,12 +10,63 @@ use super::words::{Piece, Token, word};
 const SPECIALS: &[u8] = b"()<>\",;:";
 
 /// The pieces of a list. `None`: a local part in it is not ASCII, and no other form of the address exists (RFC 6531).
-pub(crate) fn tokens(value: &[u8]) -> Option<Vec<Token<'_>>> {
+///
+/// They are produced one by one, because a token takes far more memory than the comma it may be.
+pub(crate) fn tokens(value: &[u8]) -> Option<impl Iterator<Item = Token<'_>>> {
+    let has_ascii_form = lexemes(value).all(|lexeme| lexeme.has_ascii_form());
+    has_ascii_form.then(|| lexemes(value).flat_map(Lexeme::tokens))
+}
+
+/// A word, a special character, a comment, a quoted string or an address in angle brackets.
+struct Lexeme<'a> {
+    space: &'a [u8],
+    text: &'a [u8],
+    kind: LexemeKind,
+}
+
+enum LexemeKind {
+    /// It needs no change.
+    Plain,
+    Comment,
+    QuotedName,
+    QuotedLocalPart,
+    Address,
+    Word,
+}
+
+impl<'a> Lexeme<'a> {
+    fn has_ascii_form(&self) -> bool {
+        match self.kind {
+            LexemeKind::QuotedLocalPart => false,
+            LexemeKind::Address => address(self.text).is_some(),
+            _ => true,
+        }
+    }
+
+    fn tokens(self) -> impl Iterator<Item = Token<'a>> {
+        let Lexeme { space, text, kind } = self;
+        let inside = || Piece::text(&unquoted(&text[1..text.len() - 1]));
+        let mut comment = None;
+        let first = match kind {
+            LexemeKind::Plain | LexemeKind::QuotedLocalPart => Piece::Plain(text.into()),
+            LexemeKind::Comment => {
+                let close = Piece::Plain(b")"[..].into());
+                comment = Some([Token::new(b"", inside()), Token::new(b"", close)]);
+                Piece::Plain(b"("[..].into())
+            }
+            LexemeKind::QuotedName => inside(),
+            LexemeKind::Address => Piece::Plain(address(text).unwrap_or(text.into())),
+            LexemeKind::Word => word(text, true),
+        };
+        std::iter::once(Token::new(space, first)).chain(comment.into_iter().flatten())
+    }
+}
+
+fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
     let value = value.trim_ascii_end();
-    let mut tokens = Vec::new();
     // What is not closed once is not looked for again: that would take the square of the time.
     let (mut at, mut comments, mut quotes, mut brackets) = (0, true, true, true);
-    while at < value.len() {
+    std::iter::from_fn(move || {
         let rest = &value[at..];
         let space = rest.iter().position(|b| !b.is_ascii_whitespace())?;
         let (space, rest) = rest.split_at(space);
@@ -46,31 +97,18 @@ pub(crate) fn tokens(value: &[u8]) -> Option<Vec<Token<'_>>> {
                 false => end.map_or(rest.len(), |end| end + 1),
             }
         });
-        let one = &rest[..end];
+        let text = &rest[..end];
         at += space.len() + end;
-        let is_local_part = value.get(at) == Some(&b'@');
-        match (rest[0], closed) {
-            _ if one.is_ascii() && !one.starts_with(b"=?") => {
-                tokens.push(Token::new(space, Piece::Plain(one.into())));
-            }
-            (b'(', Some(_)) => {
-                tokens.push(Token::new(space, Piece::Plain(b"("[..].into())));
-                let text = Piece::text(&unquoted(&one[1..end - 1]));
-                tokens.push(Token::new(b"", text));
-                tokens.push(Token::new(b"", Piece::Plain(b")"[..].into())));
-            }
-            (b'"', Some(_)) if !is_local_part => {
-                let text = Piece::text(&unquoted(&one[1..end - 1]));
-                tokens.push(Token::new(space, text));
-            }
-            (b'"', Some(_)) => return None,
-            _ if one.contains(&b'@') => {
-                tokens.push(Token::new(space, Piece::Plain(address(one)?)));
-            }
-            _ => tokens.push(Token::new(space, word(one, true))),
-        }
-    }
-    Some(tokens)
+        let kind = match (rest[0], closed) {
+            _ if text.is_ascii() && !text.starts_with(b"=?") => LexemeKind::Plain,
+            (b'(', Some(_)) => LexemeKind::Comment,
+            (b'"', Some(_)) if value.get(at) == Some(&b'@') => LexemeKind::QuotedLocalPart,
+            (b'"', Some(_)) => LexemeKind::QuotedName,
+            _ if text.contains(&b'@') => LexemeKind::Address,
+            _ => LexemeKind::Word,
+        };
+        Some(Lexeme { space, text, kind })
+    })
 }
 
 /// Behind the sign that closes what `text` opens; comments stand in comments.

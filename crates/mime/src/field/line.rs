@@ -76,8 +76,8 @@ impl<'o> Line<'o> {
     }
 
     /// Writes pieces. Texts that follow each other are encoded as one, with the space between them, which would be lost otherwise.
-    pub(crate) fn tokens(&mut self, tokens: Vec<Token<'_>>) {
-        let mut tokens = tokens.into_iter().peekable();
+    pub(crate) fn tokens<'t>(&mut self, tokens: impl Iterator<Item = Token<'t>>) {
+        let mut tokens = tokens.peekable();
         let mut after_encoded = false;
         while let Some(Token { space, piece }) = tokens.next() {
             let (mut text, mut encoded) = match piece {

@@ -77,23 +77,23 @@ pub(crate) fn rewrite(field: Field<'_>, out: &mut Vec<u8>) {
     if is_one(&IDENTIFIERS) {
         return percent::write(field, out);
     }
-    let tokens = match is_one(&ADDRESSES) {
-        false => words::tokens(field.value, is_one(&TEXTS)),
-        true => match addresses::tokens(field.value) {
-            Some(tokens) => tokens,
-            None if !is_too_much(
-                field.whole,
-                Takes {
-                    utf8_header: true,
-                    eight_bit: true,
-                },
-            ) =>
-            {
-                return out.extend_from_slice(field.whole);
-            }
-            None => Token::plain(field.value),
-        },
+    if !is_one(&ADDRESSES) {
+        return write(field, words::tokens(field.value, is_one(&TEXTS)), out);
+    }
+    let everything = Takes {
+        utf8_header: true,
+        eight_bit: true,
     };
+    match addresses::tokens(field.value) {
+        Some(tokens) => write(field, tokens, out),
+        None if is_too_much(field.whole, everything) => {
+            write(field, Token::plain(field.value), out)
+        }
+        None => out.extend_from_slice(field.whole),
+    }
+}
+
+fn write<'t>(field: Field<'_>, tokens: impl Iterator<Item = Token<'t>>, out: &mut Vec<u8>) {
     let mut line = Line::begin(field.name, out);
     line.tokens(tokens);
     line.end();

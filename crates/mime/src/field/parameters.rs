@@ -6,12 +6,17 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::line::Line;
 use super::percent;
 use super::words::{self, guess};
+use crate::PARAMETERS_MAX;
 use crate::header::Field;
 
 /// Octets of a parameter that is written as it stands.
 const PLAIN_BYTES_MAX: usize = 800;
 /// Signs of one section of a parameter that is written in several.
 const SECTION_SIGNS: usize = 54;
+/// Bytes of a name that is repeated before each section. Names in use have fewer than 30.
+const NAME_BYTES_MAX: usize = 100;
+/// A section is at least this many times as long as its name, so repeating the name adds little.
+const SECTION_PER_NAME: usize = 4;
 
 /// Parameters with names of files.
 const FILES: [&str; 2] = ["name", "filename"];
@@ -27,8 +32,9 @@ pub(crate) struct Parameter<'a> {
     whole: &'a [u8],
 }
 
-/// The value before the parameters, in lower case, and these.
-pub(crate) fn read(value: &[u8]) -> (String, Vec<Parameter<'_>>) {
+/// The value before the parameters, in lower case, and these. `None`: they are more than
+/// [`PARAMETERS_MAX`].
+pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
     let (first, mut rest) = cut(value);
     let first = without_comment(first).to_ascii_lowercase();
     let mut all = Vec::new();
@@ -39,6 +45,9 @@ pub(crate) fn read(value: &[u8]) -> (String, Vec<Parameter<'_>>) {
         let Some(equals) = memchr::memchr(b'=', whole) else {
             continue;
         };
+        if all.len() == PARAMETERS_MAX {
+            return None;
+        }
         let name = String::from_utf8_lossy(whole[..equals].trim_ascii()).to_ascii_lowercase();
         let value = whole[equals + 1..].trim_ascii();
         // `Report (1).pdf` should stand in quotes, and has no comment.
@@ -53,7 +62,7 @@ pub(crate) fn read(value: &[u8]) -> (String, Vec<Parameter<'_>>) {
             whole,
         });
     }
-    (String::from_utf8_lossy(&first).into_owned(), all)
+    Some((String::from_utf8_lossy(&first).into_owned(), all))
 }
 
 /// Up to the next semicolon that is in no quotes, and what follows it. It may be missing behind quotes: `name="x" size=1`.
@@ -108,14 +117,22 @@ fn unquoted(value: &[u8]) -> Cow<'_, [u8]> {
 /// Writes the field. Parameters that are not ASCII or too long get the form of RFC 2231; `charset` takes the place of a declared one.
 pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) {
     let (first, _) = cut(field.value);
-    let (_, parameters) = read(field.value);
+    let Some((_, parameters)) = read(field.value) else {
+        return percent::write(field, out);
+    };
     let mut line = Line::begin(field.name, out);
     // What follows is put behind it without white space.
     let mut waits = match (first.trim_ascii(), charset) {
         (b"", Some(_)) => b"text/plain".to_vec(),
         (first, _) if first.is_ascii() => {
-            let words: Vec<_> = words::split(first).map(|(_, word)| word).collect();
-            words.join(&b' ')
+            let mut unfolded = Vec::with_capacity(first.len());
+            for (space, word) in words::split(first) {
+                if !space.is_empty() {
+                    unfolded.push(b' ');
+                }
+                unfolded.extend_from_slice(word);
+            }
+            unfolded
         }
         (first, _) => {
             line.tokens(words::tokens(first, true));
@@ -134,8 +151,9 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
         if one.name == "charset" && charset.is_some() {
             continue;
         }
-        let base = one.name.split_once('*').map_or("", |(base, _)| base);
-        if let Some(value) = joined.get_mut(base) {
+        if let Some((base, _)) = one.name.split_once('*')
+            && let Some(value) = joined.get_mut(base)
+        {
             // It stands where its first section stood.
             for section in value.take().iter().flat_map(|value| sections(base, value)) {
                 next(&mut line, section.into_bytes());
@@ -154,8 +172,9 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
         }
         let name = percent::escape(one.name.as_bytes());
         let name = String::from_utf8_lossy(&name);
-        if name.ends_with('*') || extended.contains(&*one.name) {
-            // The extended form counts. What stands beside it is for readers that do not know it.
+        // The extended form counts. What stands beside it is for readers that do not know it.
+        let has_extended_form = name.ends_with('*') || extended.contains(&*one.name);
+        if has_extended_form || name.len() > NAME_BYTES_MAX {
             next(&mut line, percent::escape(&whole).into_owned());
             continue;
         }
@@ -191,7 +210,7 @@ fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String
     }
     all.retain(|name, sections| {
         let is_ascii = sections.values().all(|one| one.value.is_ascii());
-        !is_ascii && !others.contains(name)
+        !is_ascii && !others.contains(name) && name.is_ascii() && name.len() <= NAME_BYTES_MAX
     });
     let value = |sections: BTreeMap<u32, &Parameter<'_>>| {
         let octets: Vec<&[u8]> = sections.values().map(|one| &*one.value).collect();
@@ -203,30 +222,40 @@ fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String
 }
 
 /// `name*=utf-8''...`, or `name*0*=utf-8''...` and further ones. No character is cut.
-fn sections(name: &str, value: &str) -> Vec<String> {
-    let mut pieces = vec![String::new()];
-    for character in value.chars() {
-        let mut signs = String::new();
-        for octet in character.encode_utf8(&mut [0; 4]).bytes() {
-            match octet {
-                b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b'.' | b'-' | b'_' => {
-                    signs.push(char::from(octet));
-                }
-                octet => signs.push_str(&format!("%{octet:02X}")),
+fn sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> + 'a {
+    let stays = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    let width = move |c: char| {
+        if u8::try_from(c).is_ok_and(stays) {
+            1
+        } else {
+            3 * c.len_utf8()
+        }
+    };
+    let width_max = SECTION_SIGNS.max(SECTION_PER_NAME * name.len());
+    let mut rest = value;
+    (0_usize..).map_while(move |number| {
+        if number > 0 && rest.is_empty() {
+            return None;
+        }
+        let mut total = 0;
+        let end = rest.find(|c| {
+            total += width(c);
+            total > width_max
+        });
+        let (piece, after) = rest.split_at(end.unwrap_or(rest.len()));
+        rest = after;
+        let mut section = match number {
+            0 if rest.is_empty() => format!("{name}*=utf-8''"),
+            0 => format!("{name}*0*=utf-8''"),
+            _ => format!("{name}*{number}*="),
+        };
+        for byte in piece.bytes() {
+            if stays(byte) {
+                section.push(char::from(byte));
+            } else {
+                section.extend(percent::encode(byte).map(char::from));
             }
         }
-        match pieces.last_mut() {
-            Some(last) if last.len() + signs.len() <= SECTION_SIGNS => last.push_str(&signs),
-            _ => pieces.push(signs),
-        }
-    }
-    if let [only] = &pieces[..] {
-        return vec![format!("{name}*=utf-8''{only}")];
-    }
-    let all = pieces.into_iter().enumerate();
-    all.map(|(number, piece)| match number {
-        0 => format!("{name}*0*=utf-8''{piece}"),
-        number => format!("{name}*{number}*={piece}"),
+        Some(section)
     })
-    .collect()
 }

@@ -4,7 +4,14 @@ use std::borrow::Cow;
 
 use super::line::Line;
 use super::words::split;
+use crate::encode::HEXADECIMAL;
 use crate::header::Field;
+
+/// `%XX`.
+pub(super) fn encode(byte: u8) -> [u8; 3] {
+    let digit = |value: u8| HEXADECIMAL[usize::from(value & 15)];
+    [b'%', digit(byte >> 4), digit(byte)]
+}
 
 /// `%XX` for each octet above 127.
 pub(crate) fn escape(text: &[u8]) -> Cow<'_, [u8]> {
@@ -15,7 +22,7 @@ pub(crate) fn escape(text: &[u8]) -> Cow<'_, [u8]> {
     for octet in text {
         match octet {
             octet if octet.is_ascii() => out.push(*octet),
-            octet => out.extend_from_slice(format!("%{octet:02X}").as_bytes()),
+            octet => out.extend(encode(*octet)),
         }
     }
     out.into()

@@ -189,6 +189,34 @@ fn parameters_are_read_as_before() {
     );
 }
 
+#[test]
+fn a_long_parameter_name_is_not_repeated() {
+    let (name, value) = ("n".repeat(500), "\u{fc}".repeat(2000));
+    for parameters in [
+        format!("{name}=\"{value}\""),
+        format!("{name}*0=\"{value}\"; {name}*1=x"),
+    ] {
+        let after = rewritten(format!("Content-Type: text/plain; {parameters}\r\n").as_bytes());
+        assert!(after.is_ascii());
+        assert_eq!(
+            after.matches(&name).count(),
+            parameters.matches(&name).count()
+        );
+    }
+}
+
+#[test]
+fn sections_with_an_odd_name_leave_other_parameters_alone() {
+    for name in ["", "\u{fc}"] {
+        let field = format!("Content-Type: multipart/mixed; boundary=b; {name}*0=\u{fc}\r\n");
+        let after = rewritten(field.as_bytes());
+        assert!(
+            after.is_ascii() && after.contains("; boundary=b;"),
+            "{after}"
+        );
+    }
+}
+
 mod any {
     use proptest::prelude::*;
 

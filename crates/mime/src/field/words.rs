@@ -57,10 +57,9 @@ impl<'a> Token<'a> {
     }
 
     /// The words as they are.
-    pub(crate) fn plain(value: &'a [u8]) -> Vec<Token<'a>> {
+    pub(crate) fn plain(value: &'a [u8]) -> impl Iterator<Item = Token<'a>> {
         let all = split(value);
         all.map(|(space, word)| Token::new(space, Piece::Plain(word.into())))
-            .collect()
     }
 }
 
@@ -90,10 +89,8 @@ pub(crate) fn guess(octets: &[u8]) -> String {
 
 /// The words of a text. One that is too long for a line is encoded where people read it; programs would not understand that, and take a
 /// space in it instead.
-pub(crate) fn tokens(value: &[u8], for_people: bool) -> Vec<Token<'_>> {
-    split(value)
-        .map(|(space, one)| Token::new(space, word(one, for_people)))
-        .collect()
+pub(crate) fn tokens(value: &[u8], for_people: bool) -> impl Iterator<Item = Token<'_>> {
+    split(value).map(move |(space, one)| Token::new(space, word(one, for_people)))
 }
 
 pub(crate) fn word(word: &[u8], for_people: bool) -> Piece<'_> {
