@@ -1,12 +1,13 @@
 //! Late bounces and complaints: reports that come back by mail to a signed return path.
 //!
 //! A delivery node asks [`ReturnPaths::sign`] for the envelope sender of outgoing mail, and gives what comes back to
-//! [`ReturnPaths::receive`]. `address`, `report` and `original` are pure; the other modules call the queue.
+//! [`ReturnPaths::receive`]. `address`, `report`, `redaction` and `original` are pure; the other modules call the queue.
 
 mod address;
 mod original;
 mod receive;
 mod record;
+mod redaction;
 mod report;
 mod return_paths;
 

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use events::{Detail, Event, Feedback, Kind, Reason};
 use mail::Mailbox;
 
-use crate::report::{Failure, Report};
+use crate::redaction::may_stand_for;
+use crate::report::{Complaint, Failure, Report};
 
 /// The events that show who got a message. `Accepted` counts, because a bounce can overtake the result of the attempt.
 pub(crate) const KINDS: [Kind; 5] = [
@@ -52,26 +53,29 @@ impl Original {
             Report::Bounce(failures) => {
                 failures.iter().filter_map(|one| self.bounce(one)).collect()
             }
-            Report::Complaint(complaint) => {
-                let mut named: Vec<&Event> = complaint
-                    .recipients
-                    .iter()
-                    .filter_map(|one| self.find(one))
-                    .collect();
-                // The address is redacted, and only one person can have complained.
-                if named.is_empty() && self.is_complete && self.recipients.len() == 1 {
-                    named.extend(self.recipients.values());
-                }
-                named
-                    .into_iter()
-                    .map(|last| event(last, Kind::Complained, complaint.detail.clone()))
-                    .collect()
-            }
+            Report::Complaint(complaint) => self
+                .complainants(complaint)
+                .into_iter()
+                .map(|last| event(last, Kind::Complained, complaint.detail.clone()))
+                .collect(),
             Report::Other => Vec::new(),
         };
         events.sort_by_key(|event| event.recipient.clone());
         events.dedup_by_key(|event| event.recipient.clone());
         events
+    }
+
+    fn complainants(&self, complaint: &Complaint) -> Vec<&Event> {
+        let named = || complaint.recipients.iter();
+        let matching: Vec<&Event> = named().filter_map(|one| self.recipients.get(one)).collect();
+        if !matching.is_empty() || !self.is_complete || self.recipients.len() != 1 {
+            return matching;
+        }
+        // The sole recipient complained, unless the report names somebody else.
+        let sole = self.recipients.iter();
+        sole.filter(|(address, _)| named().all(|one| may_stand_for(one, address)))
+            .map(|(_, last)| last)
+            .collect()
     }
 
     fn bounce(&self, failure: &Failure) -> Option<Event> {
@@ -103,7 +107,6 @@ fn event(last: &Event, kind: Kind, detail: Feedback) -> Event {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::Complaint;
 
     fn mailbox(name: &str) -> Option<Mailbox> {
         Mailbox::parse(&format!("{name}@else.example"), false).ok()
@@ -164,18 +167,41 @@ mod tests {
         assert!(matched(1, &report).is_empty());
     }
 
+    fn complaint(named: &[&str]) -> Report {
+        let fields: String = named
+            .iter()
+            .flat_map(|one| ["Original-Rcpt-To: ", one, "\n"])
+            .collect();
+        let report =
+            format!("Content-Type: message/feedback-report\n\nFeedback-Type: abuse\n{fields}");
+        Report::parse(report.as_bytes())
+    }
+
     #[test]
     fn a_redacted_complaint_counts_only_for_a_sole_recipient() {
-        let by = |name: &str| {
-            Report::Complaint(Complaint {
-                recipients: mailbox(name).into_iter().collect(),
-                return_paths: Vec::new(),
-                detail: Feedback::default(),
-            })
-        };
-        assert_eq!(matched(0, &by("carol")), ["carol@"]);
-        assert_eq!(matched(1, &by("redacted")), ["dave@"]);
-        assert!(matched(0, &by("redacted")).is_empty());
-        assert!(matched(2, &by("redacted")).is_empty());
+        assert_eq!(
+            matched(0, &complaint(&["<Carol@else.example>"])),
+            ["carol@"]
+        );
+        for named in [&[][..], &["redacted"], &["<Redacted@else.example>"]] {
+            assert_eq!(matched(1, &complaint(named)), ["dave@"]);
+            assert!(matched(0, &complaint(named)).is_empty());
+            assert!(matched(2, &complaint(named)).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_complaint_that_names_somebody_else_does_not_count() {
+        for named in [
+            &["eve@else.example"][..],
+            &["dave@other.example"],
+            &["bob@else.example"],
+            &["refused@else.example"],
+            &["eve@else..example"],
+            &["redacted", "eve@else.example"],
+            &["\"dave@else.example\" <eve@else.example>"],
+        ] {
+            assert!(matched(1, &complaint(named)).is_empty(), "{named:?}");
+        }
     }
 }

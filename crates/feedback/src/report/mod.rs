@@ -52,8 +52,9 @@ pub(crate) struct Failure {
 /// A recipient reported a message as unwanted.
 #[derive(PartialEq, Debug)]
 pub(crate) struct Complaint {
-    /// Providers often redact them or leave them out.
-    pub(crate) recipients: Vec<Mailbox>,
+    /// Who complained, in lower case. Providers often redact them or leave them out, so they need
+    /// not be valid addresses.
+    pub(crate) recipients: Vec<String>,
     /// Addresses that may be the message's return path, the likeliest first.
     pub(crate) return_paths: Vec<Mailbox>,
     pub(crate) detail: Feedback,
@@ -147,7 +148,7 @@ fn complaint(fields: &Fields, returned: &Fields) -> Report {
         host => host,
     };
     Report::Complaint(Complaint {
-        recipients: recipients.take(ADDRESSES_MAX).filter_map(address).collect(),
+        recipients: recipients.take(ADDRESSES_MAX).map(complainant).collect(),
         return_paths: addresses_in(stated.chain(anywhere)),
         detail: Feedback {
             reporter: one_line(reporter),
@@ -155,6 +156,13 @@ fn complaint(fields: &Fields, returned: &Fields) -> Report {
             ..Feedback::default()
         },
     })
+}
+
+fn complainant(value: &str) -> String {
+    match address(value) {
+        Some(mailbox) => mailbox.to_string().to_lowercase(),
+        None => events::bare(untyped(value)).to_lowercase(),
+    }
 }
 
 fn addresses_in<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<Mailbox> {
@@ -167,13 +175,13 @@ fn addresses_in<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<Mailbox> {
 }
 
 /// Reads `rfc822; bob@else.example`, also without the type, in angle brackets or with a comment.
+/// A value with two different addresses names neither.
 fn address(value: &str) -> Option<Mailbox> {
     let text = unescape(untyped(value));
     let whole = Mailbox::parse(events::bare(&text), true).ok();
     whole.or_else(|| {
-        addresses_in(std::iter::once(text.as_str()))
-            .into_iter()
-            .next()
+        let mut all = addresses_in(std::iter::once(text.as_str())).into_iter();
+        all.next().filter(|first| all.all(|other| other == *first))
     })
 }
 

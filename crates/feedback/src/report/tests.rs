@@ -143,13 +143,25 @@ fn a_complaint_gives_recipients_and_return_paths() {
     let Report::Complaint(found) = parse(ARF) else {
         panic!("it is no complaint")
     };
-    assert_eq!(found.recipients, [mailbox("bob@else.example")]);
+    assert_eq!(found.recipients, ["bob@else.example", "redacted"]);
     let paths = ["first@b.example", "second@b.example", "third@b.example"];
     assert_eq!(found.return_paths[..3], paths.map(mailbox));
     assert_eq!(
         (&*found.detail.status, &*found.detail.reporter),
         ("abuse", "Loop/1.0")
     );
+}
+
+#[test]
+fn an_address_in_a_name_or_comment_is_not_taken_for_the_recipient() {
+    for value in [
+        "rfc822; (bob@else.example) eve@else.example",
+        "rfc822; \"bob@else.example\" <eve@else.example>",
+    ] {
+        assert_eq!(address(value), None, "{value}");
+    }
+    let twice = address("rfc822; bob@else.example <bob@else.example>");
+    assert_eq!(twice, Some(mailbox("bob@else.example")));
 }
 
 #[test]

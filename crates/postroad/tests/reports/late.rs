@@ -181,6 +181,7 @@ fn reports_become_events_once_and_the_sender_hears_of_bounces() {
     relay.expect_forwarded(&path, &bounce(BOB));
     relay.expect_forwarded(&path, &bounce("stranger@example.com"));
     relay.expect_forwarded(&path, AWAY);
+    relay.expect_forwarded(LOOP, &complaint(&path).replace("xxx@", "stranger@"));
     assert!(!relay.is_bob_suppressed());
 
     relay.bring(LOOP, &complaint(&path));

@@ -1,0 +1,88 @@
+//! Tells a redacted address in a complaint from the address of somebody else.
+
+/// Words that stand in for a local part or a domain.
+const PLACEHOLDERS: [&str; 7] = [
+    "anonymized",
+    "anonymous",
+    "hidden",
+    "masked",
+    "redacted",
+    "removed",
+    "undisclosed",
+];
+/// Characters of a digest that stands in for a local part, at least: 80 bits in hexadecimal.
+const DIGEST_CHARS_MIN: usize = 20;
+
+/// Whether `named` can be a redacted form of `recipient`. Both are in lower case.
+pub(crate) fn may_stand_for(named: &str, recipient: &str) -> bool {
+    let Some((local, domain)) = named.rsplit_once('@') else {
+        // No address at all, as in `redacted`.
+        return true;
+    };
+    let (real_local, real_domain) = recipient.rsplit_once('@').unwrap_or_default();
+    let is_same_domain = domain == real_domain
+        || is_masked(domain, real_domain)
+        || domain.split('.').next().is_some_and(is_placeholder);
+    is_same_domain && (is_placeholder(local) || is_masked(local, real_local) || is_digest(local))
+}
+
+/// `redacted`, `[removed]`, `xxx`, or nothing but punctuation.
+fn is_placeholder(text: &str) -> bool {
+    let word = text.trim_matches(|c: char| !c.is_alphanumeric());
+    word.is_empty()
+        || PLACEHOLDERS.contains(&word)
+        || word.len() >= 3 && word.bytes().all(|b| b == b'x')
+}
+
+/// `b***b` for `bob`: the visible start and end must agree.
+fn is_masked(text: &str, real: &str) -> bool {
+    let (Some((start, _)), Some((_, end))) = (text.split_once('*'), text.rsplit_once('*')) else {
+        return false;
+    };
+    real.starts_with(start) && real.ends_with(end)
+}
+
+/// Hexadecimal, or base64 with padding.
+fn is_digest(text: &str) -> bool {
+    let is_base64 = |b: u8| b.is_ascii_alphanumeric() || b"+/-_".contains(&b);
+    let unpadded = text.trim_end_matches('=');
+    text.len() >= DIGEST_CHARS_MIN
+        && (text.bytes().all(|b| b.is_ascii_hexdigit())
+            || unpadded.len() < text.len() && unpadded.bytes().all(is_base64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_placeholders_masks_and_digests_are_redactions() {
+        for (named, expected) in [
+            ("", true),
+            ("redacted", true),
+            ("redacted@else.example", true),
+            ("[removed]@else.example", true),
+            ("xxxxx@xxxx.xxx", true),
+            ("redacted@redacted.invalid", true),
+            ("***@***", true),
+            ("b**b@e***.example", true),
+            ("9f9d51bc70ef21ca5c14f307980a29d8@else.example", true),
+            ("sbgazn2nhaucuavyg5+vfdpx8ss=@else.example", true),
+            ("eve@else.example", false),
+            ("x@else.example", false),
+            ("e**@else.example", false),
+            ("bob@other.example", false),
+            ("redacted@other.example", false),
+            ("eve@redacted.invalid", false),
+            ("not-redacted@else.example", false),
+            ("alexandrawolkensteinberger@else.example", false),
+            ("eve@else..example", false),
+        ] {
+            assert_eq!(
+                may_stand_for(named, "bob@else.example"),
+                expected,
+                "{named}"
+            );
+        }
+    }
+}
