@@ -7,7 +7,7 @@ use mail::Mailbox;
 use mail::feedback::token;
 use proto::QueueClient;
 use proto::client::{CallError, HISTORY_EVENTS_MAX};
-use resource::Catalog;
+use resource::{Catalog, Reach};
 
 use crate::address::{Key, Reference, VALID_MS};
 use crate::original::{KINDS, Original};
@@ -89,8 +89,10 @@ impl ReturnPaths {
             event.node = incoming.node.into();
             let kind = event.kind.as_str();
             let mut settings = catalog.suppression();
-            settings.automatic &= event.kind == Kind::Complained
-                || suppression::rule_covers(catalog, &event.recipient);
+            settings.automatic &= match event.kind {
+                Kind::Complained => !is_redirected(catalog, &event.recipient),
+                _ => suppression::rule_covers(catalog, &event.recipient),
+            };
             match record::once(queue, event, settings).await {
                 Ok(true) => {
                     metrics::counter!("postroad_feedback_events_total", "kind" => kind)
@@ -126,6 +128,12 @@ impl ReturnPaths {
         count(outcome);
         Ok(Disposition::Forward(sender))
     }
+}
+
+/// A complaint about redirected mail comes from whoever got it, not from its recipient.
+fn is_redirected(catalog: &Catalog, recipient: &str) -> bool {
+    Mailbox::parse(recipient, true)
+        .is_ok_and(|mailbox| matches!(catalog.reach(&mailbox), Reach::Redirected(_)))
 }
 
 /// Mail to a forged return path is not even parsed.

@@ -209,6 +209,26 @@ fn reports_become_events_once_and_the_sender_hears_of_bounces() {
 }
 
 #[test]
+fn a_complaint_does_not_suppress_a_redirected_recipient() {
+    let (relay, up, path) = Relay::start(PLAIN);
+    assert!(up.stop().success());
+    let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\n\
+                   spec: {access: {networks: [127.0.0.0/8]},\n  \
+                   delivery: {onlyTo: [bounces.shop.example], redirectTo: qa@example.com}}\n";
+    relay.place.declare("cluster", cluster);
+    let _up = relay.place.up(&[]);
+    eventually("the edge", || relay.codes(&[LOOP]) == "250");
+    // The delivery node may start with the previous configuration.
+    eventually("the redirect", || {
+        submit(&relay.place, SENDER, BOB, ORIGINAL);
+        relay.remote.next().rcpt.contains("<qa@example.com>")
+    });
+    relay.bring(LOOP, &complaint(&path));
+    relay.expect_count("recorded", 1);
+    assert!(!relay.is_bob_suppressed());
+}
+
+#[test]
 fn a_return_path_domain_makes_no_open_relay_and_no_backscatter() {
     let (relay, _up, path) = Relay::start(REFUSES);
     let elsewhere = path.replace("bounces.shop", "else");
