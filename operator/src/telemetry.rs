@@ -1,7 +1,12 @@
 //! Logs and metrics of the operator.
 
+use std::fmt;
+
+use mail::escape;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 use crate::settings::LogFormat;
 
@@ -21,11 +26,25 @@ pub fn start_logs(format: LogFormat) {
         .with_writer(std::io::stderr);
     // A subscriber that is there already stays: nothing in this program sets one before.
     let _ = match format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Text => builder.fmt_fields(EscapedFields).try_init(),
+        LogFormat::Json => {
+            let builder = builder.with_writer(|| escape::Writer(std::io::stderr()));
+            builder.json().flatten_event(true).try_init()
+        }
     };
     if let Some(error) = wrong {
         tracing::warn!(%error, "POSTROAD_LOG is not understood and not used; write it like info,kube_client=debug");
+    }
+}
+
+/// Formats the fields of a text log as usual, then escapes them: they quote the network.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::line(&text))
     }
 }
 
@@ -62,6 +81,21 @@ pub fn forget_cluster(namespace: Option<&str>, name: &str) {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_text_log_has_one_escaped_line_for_an_event() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt()
+            .fmt_fields(super::EscapedFields)
+            .with_writer(file.reopen().unwrap());
+        let record = "a\u{202e}\nb";
+        tracing::subscriber::with_default(
+            subscriber.finish(),
+            || tracing::warn!(%record, "{record}"),
+        );
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        assert!(log.ends_with("a\\u202e\\nb record=a\\u202e\\nb\n"), "{log}");
+    }
+
     #[test]
     fn the_chart_keeps_answers_of_the_api_server_out_of_the_log() {
         let values = include_str!("../../charts/postroad/values.yaml");

@@ -9,6 +9,12 @@ impl Event {
     pub fn to_json(&self) -> Value {
         json!(self)
     }
+
+    /// Appends the events as a JSON array, with direction overrides and line separators escaped.
+    pub fn write_json_array(events: &[&Event], out: &mut Vec<u8>) {
+        let json = serde_json::to_string(events).expect("an event is valid JSON");
+        out.extend_from_slice(mail::escape::lines(&json).as_bytes());
+    }
 }
 
 #[cfg(test)]
@@ -48,5 +54,18 @@ mod tests {
             Some(attempt)
         );
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn escaping_keeps_the_value() {
+        let event = Event {
+            recipient: "\"\\\u{202e}\u{2028}\u{e0041}\"@else.example".into(),
+            ..Event::default()
+        };
+        let mut json = Vec::new();
+        Event::write_json_array(&[&event], &mut json);
+        assert!(json.is_ascii());
+        let value: Value = serde_json::from_slice(&json).unwrap();
+        assert_eq!(value, json!([event]));
     }
 }

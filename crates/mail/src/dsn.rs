@@ -171,7 +171,7 @@ impl Report<'_> {
             span(self.now_millis.saturating_sub(self.arrival_millis))
         );
         for recipient in self.recipients {
-            let address = one_line(recipient.address, usize::MAX);
+            let address = crate::escape::line(recipient.address);
             let _ = write!(text, "\r\n<{address}>:\r\n");
             let said = match recipient.reply {
                 Some((code, said)) => format!("{code} {said}"),
@@ -234,7 +234,7 @@ impl Report<'_> {
         };
         text.push_str("\r\n");
         if !recipient.original.is_empty() {
-            let original = seven_bit::words(&quoted(recipient.original));
+            let original = seven_bit::words(&one_line(recipient.original, DIAGNOSTIC_BYTES_MAX));
             seven_bit::field(text, "Original-Recipient", original.split_whitespace());
         }
         seven_bit::field(text, "Final-Recipient", [kind, &address]);
@@ -325,9 +325,9 @@ fn one_line(text: &str, max: usize) -> String {
         .collect()
 }
 
-/// What somebody else said, in one line and not without end.
+/// What somebody else said: one line of bounded length, which cannot reorder the text around it.
 fn quoted(text: &str) -> String {
-    one_line(text, DIAGNOSTIC_BYTES_MAX)
+    one_line(text, DIAGNOSTIC_BYTES_MAX).replace(crate::escape::is_unsafe, " ")
 }
 
 /// Indented lines of some 70 columns.

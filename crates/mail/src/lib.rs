@@ -14,6 +14,7 @@ mod digest;
 mod domain;
 pub mod dsn;
 mod envelope;
+pub mod escape;
 pub mod feedback;
 pub mod header;
 pub mod limits;

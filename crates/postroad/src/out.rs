@@ -3,11 +3,15 @@
 //! The standard library's `println!` panics when nobody reads any more, as in `postroad queue list | head -1`. The macros of this
 //! file stand in its place in the whole program: what nobody reads is left out, and the command goes on to its end, for it may have
 //! more to do than to talk.
+//!
+//! They also escape control characters and direction overrides, which may come from the network.
 
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, Write};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use mail::escape;
 
 use crate::failure::Failure;
 
@@ -34,12 +38,19 @@ macro_rules! eprintln {
 
 /// To standard output.
 pub fn write(text: Arguments<'_>) {
-    note(io::stdout().lock().write_fmt(text));
+    note(io::stdout().lock().write_all(escaped(text).as_bytes()));
 }
 
 /// To standard error. Where that cannot be written to, nobody can be told.
 pub fn warn(text: Arguments<'_>) {
-    let _ = io::stderr().lock().write_fmt(text);
+    let _ = io::stderr().lock().write_all(escaped(text).as_bytes());
+}
+
+/// A byte order mark at the start stays: CSV exports need it.
+fn escaped(text: Arguments<'_>) -> String {
+    let text = text.to_string();
+    let (mark, rest) = text.split_at(text.len() - text.trim_start_matches('\u{feff}').len());
+    [mark, &escape::lines(rest)].concat()
 }
 
 /// Whether a write to standard output has failed. A command that only prints can end then.
@@ -67,5 +78,19 @@ pub fn finish() -> Result<(), Failure> {
         Some(error) => Err(Failure::Failed(format!(
             "the answer is not whole, as standard output cannot be written to: {error}"
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_is_escaped_but_for_line_feeds_and_a_leading_byte_order_mark() {
+        let text = "\u{feff}a\u{202e}\u{feff}\x1b[2J\n";
+        assert_eq!(
+            escaped(format_args!("{text}")),
+            "\u{feff}a\\u202e\\ufeff\\u001b[2J\n"
+        );
     }
 }

@@ -2,9 +2,14 @@
 
 mod log_bridge;
 
+use std::fmt;
+
+use mail::escape;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tracing::subscriber::set_global_default;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 use crate::describe::{CPU_SECONDS, Metric, OLDER_NAMES};
 use crate::failure::Failure;
@@ -42,15 +47,34 @@ pub fn start_logs(logs: &Logs, node: bool) {
     let _ = match logs.log_format {
         LogFormat::Text => {
             let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
-            set_global_default(builder.with_ansi(is_terminal).finish())
+            set_global_default(
+                builder
+                    .with_ansi(is_terminal)
+                    .fmt_fields(EscapedFields)
+                    .finish(),
+            )
         }
-        LogFormat::Json => set_global_default(builder.json().flatten_event(true).finish()),
+        LogFormat::Json => {
+            let builder = builder.with_writer(|| escape::Writer(std::io::stderr()));
+            set_global_default(builder.json().flatten_event(true).finish())
+        }
     };
     log_bridge::install();
     if let Some(error) = wrong {
         tracing::warn!(%error, "POSTROAD_LOG is not understood and not used; write it like info,delivery=debug");
     }
     log_panics();
+}
+
+/// Formats the fields of a text log as usual, then escapes them: they quote the network.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::line(&text))
+    }
 }
 
 /// Crates that were parts of others, by the name that filters may have for them.

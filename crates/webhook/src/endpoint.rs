@@ -163,7 +163,7 @@ impl Endpoint {
         );
         let mut body = Vec::with_capacity(count * EVENT_OCTETS);
         let events: Vec<&Event> = events.iter().map(Arc::as_ref).collect();
-        serde_json::to_writer(&mut body, &events).expect("an event is valid JSON");
+        Event::write_json_array(&events, &mut body);
         let outcome = self.post(&id, body.into()).await;
         if outcome.verdict == Verdict::Accepted {
             self.sent.increment(count as u64);

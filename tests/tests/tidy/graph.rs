@@ -144,6 +144,7 @@ pub const GRAPH: &[Rule] = &[
             "authority",
             "key-lifecycle",
             "keys",
+            "mail",
             "sasl",
             "resource",
             "proto",

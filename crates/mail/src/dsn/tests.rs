@@ -276,3 +276,26 @@ fn a_long_header_block_is_cut_at_a_line() {
     assert!(text.len() < RETURNED_HEADER_BYTES_MAX + 4096);
     assert!(text.contains("0123456789\r\n\r\n--=_"));
 }
+
+#[test]
+fn a_quoted_reply_cannot_reorder_the_text() {
+    let recipients = [ReportedRecipient {
+        reply: Some((550, "no\u{202e}such\u{2028}user")),
+        ..recipient("a@example.net")
+    }];
+    let bytes = report(&recipients, b"").compose().bytes;
+    let message = MessageParser::default().parse(&bytes).unwrap();
+    let text = message.body_text(0).unwrap();
+    assert!(text.contains("no such user"), "{text}");
+}
+
+#[test]
+fn an_address_is_escaped_for_readers_and_stays_exact_for_programs() {
+    let recipients = [recipient("a\u{202e}b@example.net")];
+    let bytes = report(&recipients, b"").compose().bytes;
+    let message = MessageParser::default().parse(&bytes).unwrap();
+    let text = message.body_text(0).unwrap();
+    assert!(text.contains(r"<a\u202eb@example.net>"), "{text}");
+    let whole = String::from_utf8_lossy(&bytes);
+    assert!(whole.contains(r"a\x{202E}b@example.net"), "{whole}");
+}

@@ -102,7 +102,7 @@ fn denied(file: &Path) -> Failure {
 
 /// One JSON document on standard output.
 pub fn print_json(value: &serde_json::Value) {
-    println!("{}", table::plain_json(&format!("{value:#}")));
+    println!("{value:#}");
 }
 
 /// Who is recorded as having acted. The operator's gateway replaces it with the authenticated user.

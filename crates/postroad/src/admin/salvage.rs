@@ -88,7 +88,7 @@ impl Found {
                 self.lost.push(envelope.clone());
             }
         }
-        let text = format!("{envelope:#}\n");
+        let text = mail::escape::lines(&format!("{envelope:#}\n")).into_owned();
         write(&out.join(format!("{}.json", message.id)), text.as_bytes())
     }
 }

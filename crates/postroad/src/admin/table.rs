@@ -62,27 +62,10 @@ pub fn plain(text: &str) -> String {
     text.chars()
         .map(|c| match c {
             '\r' | '\n' | '\t' => ' ',
-            c if controls_terminal(c) => '?',
+            c if mail::escape::is_unsafe(c) => '?',
             c => c,
         })
         .collect()
-}
-
-/// Escapes the same characters in serialized JSON, which keeps its value. The serializer escapes only those below the space.
-pub fn plain_json(json: &str) -> String {
-    let mut text = String::with_capacity(json.len());
-    for c in json.chars() {
-        match c > ' ' && controls_terminal(c) {
-            true => text += &format!("\\u{:04x}", u32::from(c)),
-            false => text.push(c),
-        }
-    }
-    text
-}
-
-/// Control characters, line separators, and those that reverse the text after them.
-fn controls_terminal(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// At most so many letters of a text, whole words where they are not long; `…` says that there was more.

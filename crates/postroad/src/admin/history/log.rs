@@ -12,7 +12,7 @@ use proto::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 use super::text::{detail, or, time};
 use crate::admin::connect;
 use crate::admin::names::{self, Selection};
-use crate::admin::table::{plain, plain_json};
+use crate::admin::table::plain;
 use crate::failure::Failure;
 use crate::out;
 use crate::settings::Output;
@@ -182,7 +182,7 @@ impl Printer {
     fn print(&self, event: &Event) {
         self.printed.set(true);
         match self.output {
-            Output::Json => println!("{}", plain_json(&event.to_json().to_string())),
+            Output::Json => println!("{}", event.to_json()),
             Output::Table => println!("{}", plain(line(event).trim_end())),
         }
     }

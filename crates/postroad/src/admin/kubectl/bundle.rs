@@ -150,7 +150,7 @@ impl Collector<'_> {
     /// The only way into the archive, so that everything is redacted.
     fn add(&mut self, file: &str, content: Result<String, Failure>) -> io::Result<()> {
         let text = match content {
-            Ok(text) => redact::file(&text),
+            Ok(text) => mail::escape::lines(&redact::file(&text)).into_owned(),
             Err(failure) => {
                 self.missing.push(format!("{file}: {failure}"));
                 return Ok(());

@@ -1,0 +1,84 @@
+//! Escapes characters with which text from the network could mislead a reader of our output.
+//!
+//! They are written as in JSON (`\u202e`), so escaping a JSON document does not change its value.
+
+use std::borrow::Cow;
+use std::fmt::Write;
+use std::io;
+
+/// Whether a character controls a terminal, breaks a line, reorders text or is invisible.
+///
+/// The joiners U+200C and U+200D are safe: Persian, Indic scripts and emoji need them.
+pub fn is_unsafe(c: char) -> bool {
+    c.is_control()
+        || matches!(
+            c,
+            // Direction marks, embeddings, overrides and isolates.
+            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{206f}'
+            // Line and paragraph separators.
+            | '\u{2028}' | '\u{2029}'
+            // Characters without width, annotations and tags.
+            | '\u{ad}' | '\u{180e}' | '\u{200b}' | '\u{2060}'..='\u{2064}' | '\u{feff}'
+            | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}'
+        )
+}
+
+/// Escapes a value that must stay on one line.
+pub fn line(text: &str) -> Cow<'_, str> {
+    escape(text, is_unsafe)
+}
+
+/// Escapes a text of several lines, such as a table or JSON. Line feeds and tabs stay.
+pub fn lines(text: &str) -> Cow<'_, str> {
+    escape(text, |c| is_unsafe(c) && !matches!(c, '\n' | '\t'))
+}
+
+fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
+    if !text.contains(&is_escaped) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(2 * text.len());
+    for c in text.chars() {
+        match c {
+            c if !is_escaped(c) => escaped.push(c),
+            '\n' => escaped.push_str("\\n"),
+            c => {
+                for unit in c.encode_utf16(&mut [0; 2]) {
+                    let _ = write!(escaped, "\\u{unit:04x}");
+                }
+            }
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+/// Applies [`lines`] to everything that is written. Each write must consist of whole characters.
+#[derive(Debug)]
+pub struct Writer<W>(pub W);
+
+impl<W: io::Write> io::Write for Writer<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(bytes);
+        self.0.write_all(lines(&text).as_bytes())?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misleading_characters_are_escaped_and_scripts_stay() {
+        let hostile = "a\u{202e}\u{2028}\u{2067}\u{200f}\u{85}\x1b\r\u{e0041}\n";
+        let escaped = r"a\u202e\u2028\u2067\u200f\u0085\u001b\u000d\udb40\udc41";
+        assert_eq!(line(hostile), format!("{escaped}\\n"));
+        assert_eq!(lines(hostile), format!("{escaped}\n"));
+        let plain = "j\u{fc}rgen \u{5e9}\u{5dc}\u{5d5}\u{5dd} \u{645}\u{6cc}\u{200c}\u{631} \\ \"";
+        assert_eq!(line(plain), plain);
+    }
+}

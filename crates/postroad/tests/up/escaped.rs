@@ -1,0 +1,47 @@
+//! Direction overrides and line separators in an address are escaped in the log.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
+use crate::world::{Place, Sink};
+
+const ADDRESS: &str = "a\u{202e}b\u{2028}c@example.com";
+const ESCAPED: &str = r"a\u202eb\u2028c@example.com";
+
+fn is_escaped(text: &str) -> bool {
+    text.contains(ESCAPED) && !text.contains(['\u{202e}', '\u{2028}'])
+}
+
+fn send_from_the_address(place: &Place) {
+    let mut socket = TcpStream::connect(place.server()).unwrap();
+    let mut replies = BufReader::new(socket.try_clone().unwrap())
+        .lines()
+        .map(Result::unwrap);
+    replies.next().unwrap();
+    for command in [
+        "EHLO client.example",
+        &format!("MAIL FROM:<{ADDRESS}> SMTPUTF8"),
+        "RCPT TO:<bob@example.com>",
+        "DATA",
+        "Subject: x\r\n\r\nx\r\n.",
+    ] {
+        socket
+            .write_all(format!("{command}\r\n").as_bytes())
+            .unwrap();
+        let reply = replies.find(|line| line.as_bytes()[3] == b' ').unwrap();
+        assert!(reply.starts_with(['2', '3']), "{reply}");
+    }
+}
+
+#[test]
+fn text_and_json_logs_escape_an_address() {
+    for format in ["text", "json"] {
+        let sink = Sink::start();
+        let mut place = Place::new(sink.port);
+        place.env.push(("POSTROAD_LOG", "info".into()));
+        let up = place.up(&["--log-format", format]);
+        send_from_the_address(&place);
+        assert!(up.stop().success());
+        assert!(is_escaped(&place.log()), "{}", place.log());
+    }
+}
