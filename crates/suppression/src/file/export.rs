@@ -1,6 +1,8 @@
 //! Writes entries as CSV.
 
-use crate::entry::{Entry, clean_text, format_time};
+use mail::escape;
+
+use crate::entry::{Entry, format_time};
 
 /// A spreadsheet takes a cell that starts with one of these for a formula. The apostrophe escapes them, and itself.
 const ESCAPED: [char; 5] = ['=', '+', '-', '@', '\''];
@@ -38,7 +40,7 @@ pub fn export(entries: &[Entry]) -> std::io::Result<String> {
     Ok(text)
 }
 
-/// Keeps a spreadsheet from reading the text as a formula.
+/// Keeps a spreadsheet from reading the text as a formula, and escapes direction overrides and the like.
 ///
 /// Where the list separator is a semicolon, a spreadsheet starts a cell after each one, so those places are escaped too.
 pub fn escape_cell(cell: &str) -> String {
@@ -49,7 +51,16 @@ pub fn escape_cell(cell: &str) -> String {
             part.to_owned()
         }
     };
-    clean_text(cell)
+    // Text that already looks like an escape must survive the import as it is.
+    let mut text = String::with_capacity(cell.len());
+    for (at, c) in cell.char_indices() {
+        match c {
+            '\\' if escaped_char(&cell[at..]).is_some() => text.push_str("\\u005c"),
+            c if c.is_control() => text.push(' '),
+            c => text.push(c),
+        }
+    }
+    escape::line(&text)
         .split(';')
         .map(escape_part)
         .collect::<Vec<_>>()
@@ -63,9 +74,46 @@ pub(super) fn unescape(cell: &str) -> String {
             .filter(|rest| needs_escape(rest))
             .unwrap_or(part)
     });
-    parts.collect::<Vec<_>>().join(";")
+    let cell = parts.collect::<Vec<_>>().join(";");
+    let (mut text, mut rest) = (String::with_capacity(cell.len()), cell.as_str());
+    while let Some(first) = rest.chars().next() {
+        let (c, bytes) = escaped_char(rest).unwrap_or((first, first.len_utf8()));
+        text.push(c);
+        rest = &rest[bytes..];
+    }
+    text
+}
+
+/// The character whose escape `text` starts with, and the length of that escape in bytes.
+fn escaped_char(text: &str) -> Option<(char, usize)> {
+    const UNIT_BYTES: usize = "\\u0000".len();
+    let units = [0, UNIT_BYTES].into_iter().map_while(|at| {
+        let digits = text.get(at..at + UNIT_BYTES)?.strip_prefix("\\u")?;
+        u16::from_str_radix(digits, 16).ok()
+    });
+    let c = char::decode_utf16(units).next()?.ok()?;
+    (c == '\\' || escape::is_unsafe(c)).then_some((c, UNIT_BYTES * c.len_utf16()))
 }
 
 fn needs_escape(part: &str) -> bool {
     part.trim_start_matches([' ', '"']).starts_with(ESCAPED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misleading_characters_are_escaped_and_restored() {
+        for (text, cell) in [
+            ("a\u{202e}b\u{2028}@x.example", r"a\u202eb\u2028@x.example"),
+            ("\u{e0041};=1", r"\udb40\udc41;'=1"),
+            (r"\u202e \u005c", r"\u005cu202e \u005cu005c"),
+            ("\\\u{202e}", r"\\u202e"),
+            (r"C:\users \u0041", r"C:\users \u0041"),
+        ] {
+            assert_eq!(escape_cell(text), cell);
+            assert_eq!(unescape(cell), text);
+        }
+    }
 }
