@@ -63,8 +63,11 @@ impl Verifier {
 
     /// One that no password fits, for an account that does not exist: it is always the same for a name, and checking it takes as long as
     /// for any other. `key` is the server's own, by chance.
+    ///
+    /// Pass the name in the form by which accounts are looked up. If two spellings shared a decoy
+    /// but not an account, comparing their salts would show whether the account exists.
     pub fn decoy(username: &str, key: &[u8; 32]) -> Verifier {
-        let own = mac(key, prepared(username).as_bytes());
+        let own = mac(key, username.as_bytes());
         Verifier {
             iterations: NonZeroU32::new(ITERATIONS).unwrap_or(NonZeroU32::MIN),
             salt: own[..SALT_OCTETS].into(),
@@ -240,6 +243,8 @@ mod tests {
         let decoy = |name| Verifier::decoy(name, &[3; 32]);
         assert_eq!(decoy("ann"), decoy("ann"));
         assert_ne!(decoy("ann").salt, decoy("bob").salt);
+        // SASLprep drops a soft hyphen, but the lookup of accounts does not.
+        assert_ne!(decoy("ann").salt, decoy("an\u{ad}n").salt);
         assert_eq!(decoy("ann").iterations.get(), ITERATIONS);
         assert!(!decoy("ann").verifies(""));
     }
