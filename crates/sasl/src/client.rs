@@ -1,10 +1,16 @@
 //! One login, the client's side.
 
+use std::num::NonZeroU32;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
 use crate::verifier::{mac, salted};
 use crate::{Mechanism, Secret, scram};
+
+/// SCRAM iterations that a server may ask for. They take about 20 ms on a thread that also delivers
+/// other tenants' mail. RFC 7677 section 4 recommends at least 4,096.
+const ITERATIONS_MAX: u32 = 100_000;
 
 /// With what we log in.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,6 +40,11 @@ pub enum Fault {
     /// It accepted a password that it does not know: it is another one than the one that we mean.
     #[error("the server does not prove that it knows the password")]
     Impostor,
+    /// It asks for too much hashing.
+    #[error(
+        "the server asks for {0} SCRAM iterations (limit: {ITERATIONS_MAX}); lower the count on the server"
+    )]
+    TooManyIterations(u32),
 }
 
 impl Credentials {
@@ -140,8 +151,7 @@ impl Exchange {
                 nonce,
             } => {
                 let text = std::str::from_utf8(octets).map_err(|_| Fault::Malformed)?;
-                let response = self.prove(text, &password, &bare, &nonce);
-                response.ok_or(Fault::Malformed)
+                self.prove(text, &password, &bare, &nonce)
             }
             State::Proving(signature) => {
                 if octets != format!("v={signature}").as_bytes() {
@@ -166,21 +176,31 @@ impl Exchange {
         }
     }
 
-    fn prove(&mut self, first: &str, password: &Secret, bare: &str, own: &str) -> Option<Vec<u8>> {
+    fn prove(
+        &mut self,
+        first: &str,
+        password: &Secret,
+        bare: &str,
+        own: &str,
+    ) -> Result<Vec<u8>, Fault> {
         let mut parts = first.split(',');
-        let nonce = scram::attribute(parts.next(), "r")?;
-        let salt = BASE64_STANDARD.decode(scram::attribute(parts.next(), "s")?);
-        let iterations = scram::iterations(scram::attribute(parts.next(), "i")?)?;
+        let mut attribute = |name| scram::attribute(parts.next(), name).ok_or(Fault::Malformed);
+        let (nonce, salt, iterations) = (attribute("r")?, attribute("s")?, attribute("i")?);
+        let salt = BASE64_STANDARD.decode(salt).map_err(|_| Fault::Malformed)?;
+        let iterations: NonZeroU32 = iterations.parse().map_err(|_| Fault::Malformed)?;
         if !nonce.starts_with(own) || nonce.len() == own.len() {
-            return None;
+            return Err(Fault::Malformed);
         }
-        let salted = salted(password.expose(), &salt.ok()?, iterations);
+        if iterations.get() > ITERATIONS_MAX {
+            return Err(Fault::TooManyIterations(iterations.get()));
+        }
+        let salted = salted(password.expose(), &salt, iterations);
         let without = format!("c=biws,r={nonce}");
         let said = format!("{bare},{first},{without}");
         let proof = BASE64_STANDARD.encode(scram::proof(&salted, said.as_bytes()));
         let server_key = mac(&salted, b"Server Key");
         self.state = State::Proving(scram::signature(&server_key, said.as_bytes()));
-        Some(format!("{without},p={proof}").into_bytes())
+        Ok(format!("{without},p={proof}").into_bytes())
     }
 }
 
@@ -273,6 +293,13 @@ mod tests {
         let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
         let other = client.challenge(b"r=xyzdef,s=AAAA,i=4096");
         assert_eq!(other, Err(Fault::Malformed), "not our nonce");
+    }
+
+    #[test]
+    fn a_server_cannot_ask_for_unlimited_hashing() {
+        let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
+        let response = client.challenge(b"r=abcdef,s=AAAA,i=100001");
+        assert_eq!(response, Err(Fault::TooManyIterations(100_001)));
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! The messages of SCRAM (RFC 5802 section 7) and what both sides compute of them.
 
-use std::num::NonZeroU32;
-
 use aws_lc_rs::constant_time;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -69,14 +67,6 @@ pub(crate) fn proves(verifier: &Verifier, said: &[u8], proof: &[u8; 32]) -> bool
 /// By this the client knows that the server knows the password too.
 pub(crate) fn signature(server_key: &[u8; 32], said: &[u8]) -> String {
     BASE64_STANDARD.encode(mac(server_key, said))
-}
-
-/// The iterations that a server asks for, as far as a client takes them.
-pub(crate) fn iterations(text: &str) -> Option<NonZeroU32> {
-    /// A server that asks for more wants our CPU.
-    const MAX: u32 = 1_000_000;
-    let count: NonZeroU32 = text.parse().ok()?;
-    (count.get() <= MAX).then_some(count)
 }
 
 fn xor(mut a: [u8; 32], b: [u8; 32]) -> [u8; 32] {
