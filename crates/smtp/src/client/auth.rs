@@ -1,6 +1,9 @@
 //! Our login at the next hop (RFC 4954), between EHLO and the first message.
 //!
-//! **Invariant:** nothing of the credentials leaves in clear.
+//! **Invariant:** nothing of the credentials leaves in clear, or reaches a log or a bounce
+//! through a reply that quotes it.
+
+use std::collections::HashSet;
 
 use mail::code::report;
 use mail::{EnhancedCode, Reply};
@@ -15,6 +18,13 @@ use crate::limits;
 /// Challenges of one login: no mechanism has more than three, and a host must not hold us for ever.
 const CHALLENGES_MAX: u32 = 8;
 
+/// Consecutive base64 characters that a reply must share with a response to count as quoting it.
+const QUOTE_CHARS_MIN: usize = 8;
+/// Bytes of a password that is hidden where a reply quotes it in clear. A shorter one would match
+/// within ordinary words.
+const PASSWORD_BYTES_MIN: usize = 4;
+const HIDDEN: &str = "(hidden)";
+
 /// A login on its way.
 #[derive(Debug)]
 pub(super) struct Login {
@@ -22,6 +32,8 @@ pub(super) struct Login {
     /// The initial response, if it was too long for the command: it goes in the place of the first response.
     withheld: Option<Secret>,
     challenges: u32,
+    /// The responses so far, in base64.
+    sent: Vec<Secret>,
 }
 
 impl Session {
@@ -49,7 +61,7 @@ impl Session {
             other => (None, other),
         };
         self.output.extend_from_slice(command.as_bytes());
-        if let Some(initial) = sent {
+        if let Some(initial) = &sent {
             self.output.push(b' ');
             self.output.extend_from_slice(initial.expose().as_bytes());
         }
@@ -57,6 +69,7 @@ impl Session {
             exchange,
             withheld,
             challenges: 0,
+            sent: sent.into_iter().collect(),
         });
         self.end_login_line();
     }
@@ -79,7 +92,8 @@ impl Session {
             };
         }
         if !reply.is_intermediate() {
-            return self.end(self.refusal(reply, Stage::Auth));
+            let text = without_credentials(&reply.text, &login.sent, self.config.login.as_ref());
+            return self.end(self.refusal(reply.with_text(text), Stage::Auth));
         }
         login.challenges += 1;
         if login.challenges > CHALLENGES_MAX {
@@ -98,8 +112,9 @@ impl Session {
         };
         match response {
             Ok(response) => {
-                self.login = Some(login);
                 self.output.extend_from_slice(response.expose().as_bytes());
+                login.sent.push(response);
+                self.login = Some(login);
                 self.end_login_line();
             }
             Err(fault) => self.no_login(report::NO_LOGIN, fault.to_string()),
@@ -133,6 +148,43 @@ impl Session {
         };
         self.config.login.is_some() && can_ask && asks
     }
+}
+
+/// Servers quote the line that they reject, often cut short. The reply is logged, stored, and shown
+/// to the sender, who need not own the login.
+fn without_credentials(text: &str, sent: &[Secret], credentials: Option<&Credentials>) -> String {
+    let sent = sent
+        .iter()
+        .map(|line| line.expose().trim_end_matches('=').as_bytes());
+    let pieces: HashSet<&[u8]> = sent
+        .flat_map(|line| line.windows(line.len().clamp(1, QUOTE_CHARS_MIN)))
+        .collect();
+    let is_quote = |word: &[u8]| {
+        pieces.contains(word)
+            || word
+                .windows(QUOTE_CHARS_MIN)
+                .any(|piece| pieces.contains(piece))
+    };
+    let secret = credentials.map(|credentials| match credentials {
+        Credentials::Password { password, .. } => password.expose(),
+        Credentials::Token { token, .. } => token.expose(),
+    });
+    let text = match secret.filter(|secret| secret.len() >= PASSWORD_BYTES_MIN) {
+        Some(secret) => text.replace(secret, HIDDEN),
+        None => text.to_owned(),
+    };
+    let ends_word = |c: char| !(c.is_ascii_alphanumeric() || c == '+' || c == '/');
+    let mut shown = String::with_capacity(text.len());
+    for part in text.split_inclusive(ends_word) {
+        let word = part.trim_end_matches(ends_word);
+        shown.push_str(if is_quote(word.as_bytes()) {
+            HIDDEN
+        } else {
+            word
+        });
+        shown.push_str(&part[word.len()..]);
+    }
+    shown
 }
 
 fn nothing_fits(credentials: &Credentials, offered: &str) -> String {
