@@ -167,6 +167,7 @@ pub const TEST_PACKAGES: &[&str] = &[
     "fake-queue",
     "free-port",
     "floor",
+    "fuzz-checks",
 ];
 
 /// Crates of values and bytes: none of them has a task, a socket, a clock or a random source of its own.

@@ -1,0 +1,92 @@
+//! SPF, DKIM and DMARC, with the input published in a scripted DNS.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use dns::{Answer, Resolver, Scripted};
+use mail::Mailbox;
+use verify::{FIELD_BYTES_MAX, Outcome, Results, Verifier};
+
+use crate::packet_bytes;
+
+const MESSAGE: &[u8] = b"From: ann@mail.shop.example\r\n\r\nhello\r\n";
+/// DNS queries for one message: about 120 for each of two SPF checks at their limits, and the rest.
+const QUERIES_MAX: usize = 300;
+
+/// Two lines: the SPF records of `shop.example` and of `other.example`.
+pub fn spf(input: &[u8]) -> bool {
+    let (own, other) = split_line(input);
+    let results = verify(&[("shop.example", own), ("other.example", other)], MESSAGE);
+    assert!(results.spf().lookups <= verify::spf::LOOKUPS_MAX + 1);
+    results.spf().outcome == Outcome::Pass
+}
+
+/// One line with the key record of `s._domainkey.shop.example`, then a message.
+pub fn dkim(input: &[u8]) -> bool {
+    let (record, message) = split_line(input);
+    if let Ok(key) = verify::dkim::Key::parse(record) {
+        assert!(key.data.len() <= record.len());
+    }
+    let results = verify(&[("s._domainkey.shop.example", record)], message);
+    assert!(results.dkim.len() <= verify::dkim::SIGNATURES_MAX + 1);
+    results.dkim_outcome() == Outcome::Pass
+}
+
+/// One line with the DMARC record of `shop.example`, then a message.
+pub fn dmarc(input: &[u8]) -> bool {
+    let (record, message) = split_line(input);
+    if let Ok(parsed) = verify::dmarc::Record::parse(record) {
+        assert!(parsed.percent <= 100 && parsed.rua.concat().len() <= 3 * record.len());
+    }
+    let results = verify(&[("_dmarc.shop.example", record)], message);
+    assert!(results.dmarc.len() <= verify::dmarc::AUTHOR_DOMAINS_MAX + 1);
+    results.dmarc().policy.is_some()
+}
+
+fn split_line(input: &[u8]) -> (&[u8], &[u8]) {
+    let mut parts = input.splitn(2, |byte| *byte == b'\n');
+    (
+        parts.next().unwrap_or_default(),
+        parts.next().unwrap_or_default(),
+    )
+}
+
+/// Verifies a message, and checks the number of queries and the `Authentication-Results` field.
+fn verify(records: &[(&str, &[u8])], message: &[u8]) -> Results {
+    let client = IpAddr::from([192, 0, 2, 1]);
+    let zone = Scripted::new()
+        .with_mx("shop.example", &[(10, "mx.shop.example")])
+        .with_addresses("mx.shop.example", &[client])
+        .with_ptr(client, &["mx.shop.example"]);
+    for (name, record) in records {
+        zone.set_txt(name, Answer::Found(vec![record.to_vec()]));
+    }
+    let zone = Arc::new(zone);
+    let blank_line = message.windows(4).position(|four| four == b"\r\n\r\n");
+    let (header, body) = message.split_at(blank_line.map_or(message.len(), |at| at + 4));
+    let sender = Mailbox::parse("ann.b+c@shop.example", false).ok();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build();
+    let results = runtime.expect("a runtime starts").block_on(async {
+        let verifier = Verifier::new(Resolver::scripted(zone.clone()));
+        let mut verification = verifier.begin(client, "mx.shop.example", sender.as_ref());
+        verification.header(header, 1_800_000_000);
+        body.chunks(packet_bytes(body))
+            .for_each(|piece| verification.body(piece));
+        verification.finish().await
+    });
+    // A lookup that panics in its task becomes a temporary error, and this DNS has no others.
+    let outcomes = [results.spf().outcome, results.helo.outcome].into_iter();
+    let mut outcomes = outcomes
+        .chain(results.dkim.iter().map(|one| one.outcome))
+        .chain(results.dmarc.iter().map(|one| one.outcome));
+    assert!(outcomes.all(|outcome| outcome != Outcome::TempError));
+    assert!(zone.questions() <= QUERIES_MAX);
+    let field = results.field("mx.example");
+    assert!(field.len() < FIELD_BYTES_MAX);
+    for line in field.trim_end().split("\r\n\t") {
+        assert!(line.len() <= 998 && line.bytes().all(|byte| matches!(byte, b' '..=b'~')));
+    }
+    results
+}

@@ -1,0 +1,54 @@
+//! The checks of the fuzz targets, one function for each.
+//!
+//! A check panics if the parser panics or if its output is out of bounds. It returns whether the
+//! parser accepted the input, which shows that the seeds get past the first error.
+
+mod dns_records;
+mod files;
+mod message;
+mod peers;
+mod sessions;
+
+// These two are private to crates that would add gRPC and Kubernetes to the instrumented build.
+#[allow(dead_code, reason = "the edge uses the rest")]
+#[path = "../../../crates/edge/src/proxy.rs"]
+mod proxy_header;
+#[path = "../../../crates/feedback/src/report/mod.rs"]
+mod report_parser;
+
+pub use dns_records::{dkim, dmarc, spf};
+pub use files::keys;
+pub use message::{address, header, mime, report};
+pub use peers::{milter, proxy, sasl};
+pub use sessions::{smtp_client, smtp_server};
+
+/// A check of one input.
+pub type Check = fn(&[u8]) -> bool;
+
+/// Every target, by the name of its directory in `seeds/`.
+pub const TARGETS: [(&str, Check); 13] = [
+    ("address", address),
+    ("dkim", dkim),
+    ("dmarc", dmarc),
+    ("header", header),
+    ("keys", keys),
+    ("milter", milter),
+    ("mime", mime),
+    ("proxy", proxy),
+    ("report", report),
+    ("sasl", sasl),
+    ("smtp_client", smtp_client),
+    ("smtp_server", smtp_server),
+    ("spf", spf),
+];
+
+/// Takes the first byte of an input as eight switches for the configuration.
+fn switches(input: &[u8]) -> ([bool; 8], &[u8]) {
+    let (first, rest) = input.split_first().unwrap_or((&0, &[]));
+    (std::array::from_fn(|bit| (first >> bit) & 1 == 1), rest)
+}
+
+/// A size of network packets that varies with the input, so that they end anywhere.
+fn packet_bytes(input: &[u8]) -> usize {
+    1 + input.len() / 64 + input.len() % 61
+}

@@ -1,0 +1,123 @@
+//! Addresses, headers, MIME conversion and reports.
+
+use std::sync::Arc;
+
+use mail::header::HeaderScanner;
+use mail::limits::{FIELD_BYTES_MAX, MAILBOX_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
+use mail::submission::{Missing, SubmittedHeader};
+use mail::{AddressDetail, Mailbox};
+use mime::{Rewriter, Survey, Takes};
+
+use crate::report_parser::{self, Report};
+use crate::{packet_bytes, switches};
+
+/// An address is short, has no control character, and parses again as it is printed.
+pub fn address(input: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(input);
+    for detail in [AddressDetail::Domain, AddressDetail::None] {
+        assert!(detail.of_reply(&text, &text).len() <= 2 * text.len());
+    }
+    let escaped = mail::escape::line(&text);
+    assert!(escaped.len() <= 6 * text.len() && !escaped.contains(mail::escape::is_unsafe));
+    let Ok(mailbox) = Mailbox::parse(&text, true) else {
+        return false;
+    };
+    let printed = mailbox.to_string();
+    assert!(printed.len() <= MAILBOX_BYTES_MAX && !printed.contains(char::is_control));
+    assert_eq!(Mailbox::parse(&printed, true), Ok(mailbox));
+    true
+}
+
+/// Scans a header, reads its authors, and completes it as for a submitted message.
+pub fn header(input: &[u8]) -> bool {
+    let scan = |packet_bytes: usize| {
+        let mut scanner = HeaderScanner::default();
+        input
+            .chunks(packet_bytes)
+            .try_for_each(|packet| scanner.push(packet))
+            .ok()?;
+        Some(scanner.finish())
+    };
+    let summary = scan(usize::MAX);
+    assert_eq!(scan(packet_bytes(input)), summary);
+    let Some(summary) = summary else {
+        return false;
+    };
+    assert!(summary.size <= input.len());
+    assert!(
+        summary
+            .message_id
+            .is_none_or(|id| id.len() <= MESSAGE_ID_BYTES_MAX)
+    );
+    for value in [&summary.from, &summary.subject].into_iter().flatten() {
+        // The last line may start just below the limit, and U+FFFD has three bytes.
+        assert!(value.len() <= 4 * FIELD_BYTES_MAX);
+    }
+    assert!(mail::author::of_header(input).len() <= input.len());
+    assert!(mail::author::domains(input).len() <= input.len());
+    verify::carries_id(input, "mx.example");
+
+    let mut submitted = SubmittedHeader::new(Missing {
+        from: Some("ann@shop.example".into()),
+        date: "Thu, 17 Dec 2026 10:00:00 +0000".into(),
+        message_id: "<1@shop.example>".into(),
+    });
+    let submission = submitted.push(input).unwrap_or_else(|| submitted.finish());
+    assert!(submission.content.len() <= 2 * input.len() + 256);
+    summary.from.is_some()
+}
+
+/// A conversion stays within its bound, and does not depend on the pieces that the message comes in.
+pub fn mime(input: &[u8]) -> bool {
+    let ([eight_bit, utf8_header, ..], message) = switches(input);
+    let convert = |piece_bytes: usize| {
+        let mut survey = Survey::new(Takes {
+            eight_bit,
+            utf8_header,
+        });
+        message
+            .chunks(piece_bytes)
+            .for_each(|piece| survey.push(piece));
+        let plan = Some(survey.finish()).filter(mime::Plan::is_needed)?;
+        let mut rewriter = Rewriter::new(Arc::new(plan));
+        let pieces = message.chunks(piece_bytes);
+        let mut converted: Vec<u8> = pieces.flat_map(|piece| rewriter.push(piece)).collect();
+        converted.extend(rewriter.finish());
+        Some(converted)
+    };
+    let converted = convert(usize::MAX);
+    assert!(
+        convert(packet_bytes(input)) == converted,
+        "the pieces change the result"
+    );
+    let Some(converted) = converted else {
+        return false;
+    };
+    assert!(converted.len() as u64 <= mime::converted_bytes_max(message.len() as u64));
+    // That bound has slack for small messages, which would hide a quadratic result here.
+    assert!(converted.len() <= 25 * message.len() + 256);
+    true
+}
+
+/// What a bounce or a complaint puts into events is short and has no control character.
+pub fn report(input: &[u8]) -> bool {
+    const ADDRESSES_MAX: usize = 500;
+    const TEXT_BYTES_MAX: usize = 512;
+    assert!(report_parser::mentioned(input).len() <= ADDRESSES_MAX);
+    let details = match Report::parse(input) {
+        Report::Bounce(failures) => failures.into_iter().map(|failure| failure.detail).collect(),
+        Report::Complaint(complaint) => {
+            assert!(complaint.recipients.len().max(complaint.return_paths.len()) <= ADDRESSES_MAX);
+            vec![complaint.detail]
+        }
+        Report::Other => Vec::new(),
+    };
+    assert!(details.len() <= ADDRESSES_MAX);
+    for text in details
+        .iter()
+        .flat_map(|one| [&one.reporter, &one.status, &one.text])
+    {
+        assert!(text.len() <= TEXT_BYTES_MAX && !text.contains(char::is_control));
+    }
+    !details.is_empty()
+}

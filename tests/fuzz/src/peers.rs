@@ -1,0 +1,168 @@
+//! What proxies, milters and both sides of a login send.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use mail::{Envelope, Mailbox, ReversePath};
+use milter::limits::{HEADER_GROWTH_BYTES_MAX, REASON_BYTES_MAX, REPLY_LINES_MAX};
+use milter::{Conversation, Message, Next, SessionInfo, Verdict};
+use sasl::client::Credentials;
+use sasl::server::{Login, Step};
+use sasl::{Mechanism, Verifier};
+
+use crate::packet_bytes;
+use crate::proxy_header::Parser;
+
+/// Of the password `pencil` with one iteration, which keeps logins cheap.
+pub(crate) static VERIFIER: LazyLock<Verifier> = LazyLock::new(|| {
+    "SCRAM-SHA-256$1:c2FsdA==$Otk5kdnAo/6UDUcm0KaO+uESed84FVLF7Qg4N9v1MRA=:Uc4DDcQRN5WJ44eNiyKPEO+MJvVo84Ucr4WI9nixz60=".parse().expect("it is a verifier")
+});
+
+/// A PROXY header ends at the same byte in any packets, within the length that its format allows.
+pub fn proxy(input: &[u8]) -> bool {
+    let parse = |packet_bytes: usize| {
+        let (mut parser, mut total) = (Parser::default(), 0);
+        for packet in input.chunks(packet_bytes) {
+            let (taken, header) = match parser.feed(packet) {
+                Ok(progress) => progress,
+                Err(error) => return Some(Err(error)),
+            };
+            assert!(taken == packet.len() || header.is_some() && taken < packet.len());
+            total += taken;
+            assert!(total <= 16 + usize::from(u16::MAX));
+            if let Some(header) = header {
+                return Some(Ok((header, total)));
+            }
+        }
+        None
+    };
+    let parsed = parse(usize::MAX);
+    assert_eq!(parse(packet_bytes(input)), parsed);
+    matches!(parsed, Some(Ok(_)))
+}
+
+/// Each line is one message of a login. All mechanisms hear them, as a server and as a client.
+pub fn sasl(input: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(input);
+    assert!(sasl::line::decode(&text).is_none_or(|bytes| bytes.len() <= input.len()));
+    if let Ok(verifier) = text.parse::<Verifier>() {
+        assert_eq!(verifier.to_string().parse(), Ok(verifier));
+    }
+    let messages = || input.split(|byte| *byte == b'\n').take(4);
+    let credentials = Credentials::Password {
+        username: "ann".into(),
+        password: "pencil".into(),
+    };
+    let mut is_accepted = false;
+    for mechanism in Mechanism::ALL {
+        is_accepted |= serve_login(mechanism, messages());
+        let (mut client, _) = sasl::client::Exchange::new(mechanism, &credentials, "abc");
+        for challenge in messages() {
+            let Ok(response) = client.challenge(challenge) else {
+                break;
+            };
+            assert!(response.len() <= challenge.len() + 64);
+        }
+    }
+    is_accepted
+}
+
+fn serve_login<'a>(mechanism: Mechanism, responses: impl Iterator<Item = &'a [u8]>) -> bool {
+    let mut server = sasl::server::Exchange::new(mechanism);
+    for response in responses {
+        let Ok(mut step) = server.response(response) else {
+            break;
+        };
+        if let Step::Ask(login) = &step {
+            assert!(login.username().len() <= 1024);
+            step = match login {
+                Login::Verifiers { .. } => server.verifiers(vec![VERIFIER.clone()], "def"),
+                Login::Password { password, .. } if !VERIFIER.verifies(password.expose()) => {
+                    server.refused()
+                }
+                Login::Token { .. } => server.refused(),
+                // Without a proof the exchange must refuse by itself.
+                Login::Proven { proven: None, .. } => {
+                    assert_eq!(server.accepted(), Step::Refused);
+                    Step::Refused
+                }
+                _ => server.accepted(),
+            };
+        }
+        match step {
+            Step::Challenge(challenge) => assert!(challenge.len() <= 1024 + 128),
+            step => return step == Step::Accepted,
+        }
+    }
+    false
+}
+
+/// The input is what a milter sends. Its changes and its reply are bounded, and have no bare CR or LF.
+pub fn milter(input: &[u8]) -> bool {
+    const CONTENT: &[u8] = b"From: ann@shop.example\r\nSubject: two\r\n\tlines\r\n\r\nhello\r\n";
+    const BODY_BYTES_MAX: u64 = 4096;
+    let mut envelope = Envelope::new(ReversePath::Null);
+    let recipients = ["bob@else.example", "carol@else.example"];
+    envelope.recipients.extend(
+        recipients
+            .iter()
+            .flat_map(|text| Mailbox::parse(text, false)),
+    );
+    let session = SessionInfo {
+        hostname: "mx.example",
+        listener: "smtp",
+        queue_id: "1",
+        client: ([192, 0, 2, 1], 1025).into(),
+        client_name: None,
+        helo: "client.example",
+        tls: None,
+        login: None,
+        envelope: &envelope,
+    };
+    let message = Message::new(Bytes::from_static(CONTENT));
+    let mut conversation = Conversation::new(&session, &message, BODY_BYTES_MAX);
+    let (mut packets, mut written) = (input.chunks(packet_bytes(input)), 0);
+    let decision = loop {
+        match conversation.drain() {
+            Ok(Next::Write(bytes)) => written += bytes.len(),
+            Ok(Next::Read) => match packets.next() {
+                Some(packet) => conversation.feed(packet),
+                None => return false,
+            },
+            Ok(Next::Progress) => {}
+            Ok(Next::Done(decision)) => break decision,
+            Err(_) => return false,
+        }
+        // A milter may ask for macros, whose values are longer than their names.
+        assert!(written <= 32 * input.len() + 4096);
+    };
+    match &decision.verdict {
+        Verdict::Refuse(reply) => {
+            let wire = reply.to_bytes();
+            assert!(wire.len() <= REPLY_LINES_MAX * 512 && has_only_crlf(&wire));
+        }
+        Verdict::Hold(reason) => assert!(reason.len() <= REASON_BYTES_MAX),
+        Verdict::Accept | Verdict::Discard => {}
+    }
+    if let Ok(changed) = message.apply(&decision.changes) {
+        assert!(changed.header().len() <= CONTENT.len() + HEADER_GROWTH_BYTES_MAX);
+        assert!(changed.body().len() as u64 <= 2 * BODY_BYTES_MAX + 2);
+        let content = [&changed.header()[..], &changed.body()[..]].concat();
+        assert!(has_only_crlf(&content));
+        assert_eq!(
+            Message::new(content.into()),
+            changed,
+            "the header ends elsewhere"
+        );
+    }
+    true
+}
+
+/// Every CR and every LF is part of a CRLF.
+pub(crate) fn has_only_crlf(text: &[u8]) -> bool {
+    let line_ends = text.windows(2).filter(|two| two == b"\r\n").count();
+    text.iter()
+        .filter(|byte| matches!(byte, b'\r' | b'\n'))
+        .count()
+        == 2 * line_ends
+}

@@ -1,0 +1,153 @@
+//! Both sides of an SMTP session. The input is a byte of switches and then what the peer sends.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use mail::{Domain, Envelope, Host, Mailbox, Reply, ReversePath};
+use sasl::Mechanism;
+use sasl::client::Credentials;
+use sasl::server::Login;
+use smtp::limits::{REPLY_LINE_BYTES_MAX, REPLY_LINES_MAX};
+use smtp::{client, server};
+
+use crate::peers::{VERIFIER, has_only_crlf};
+use crate::{packet_bytes, switches};
+
+/// Either whole lines, as a peer that waits for answers sends them, or arbitrary packets.
+fn packets(input: &[u8], by_line: bool) -> impl Iterator<Item = Bytes> {
+    let packets: Vec<&[u8]> = if by_line {
+        input.split_inclusive(|byte| *byte == b'\n').collect()
+    } else {
+        input.chunks(packet_bytes(input)).collect()
+    };
+    packets.into_iter().map(Bytes::copy_from_slice)
+}
+
+/// Replies and content are bounded and have no bare CR or LF, and a commit has the size that came.
+pub fn smtp_server(input: &[u8]) -> bool {
+    use server::{Answer, Output, Question};
+    const MESSAGE_BYTES_MAX: u64 = 4096;
+    let ([by_line, is_trusted, refuses, ..], input) = switches(input);
+    let mut config = server::Config::new(Host::Domain(Domain::localhost()));
+    config.message_bytes_max = MESSAGE_BYTES_MAX;
+    config.header_bytes_max = 1024;
+    config.recipients_max = 3;
+    config.starttls = server::StartTls::Offered;
+    config.auth.mechanisms = Mechanism::ALL.into();
+    config.auth.in_clear = true;
+    let now = Instant::now();
+    let mut session = server::Session::new(Arc::new(config), now);
+    if is_trusted {
+        session.trust();
+    }
+    let mut packets = packets(input, by_line);
+    let (mut replies, mut content, mut has_committed) = (Vec::new(), Vec::new(), false);
+    loop {
+        match session.drain() {
+            Output::Write(bytes) => replies.extend_from_slice(&bytes),
+            Output::Body(bytes) => content.extend_from_slice(&bytes),
+            Output::Forget => content.clear(),
+            Output::StartTls => session.answer(Answer::Secured, now),
+            Output::Ask(question) => {
+                let answer = match question {
+                    Question::Login(Login::Verifiers { .. }) => Answer::Verifiers {
+                        verifiers: vec![VERIFIER.clone()],
+                        nonce: "def".into(),
+                    },
+                    Question::Login(_) | Question::Data(_) if refuses => {
+                        Answer::Refuse(Reply::auth_failed())
+                    }
+                    Question::Commit(commit) => {
+                        assert_eq!(commit.size, content.len() as u64);
+                        assert!(commit.size <= MESSAGE_BYTES_MAX && has_only_crlf(&content));
+                        assert!((1..=3).contains(&commit.envelope.recipients.len()));
+                        content.clear();
+                        has_committed = true;
+                        Answer::Committed(Reply::new(250, None, "queued"))
+                    }
+                    _ => Answer::Accept,
+                };
+                session.answer(answer, now);
+            }
+            Output::Wait(_) => match packets.next() {
+                Some(packet) => session.feed(packet, now),
+                None => break,
+            },
+            Output::Close => break,
+        }
+        // The reply to EHLO is the longest for the shortest command.
+        assert!(replies.len() <= 64 * input.len() + 4096);
+        assert!(content.len() as u64 <= MESSAGE_BYTES_MAX);
+    }
+    assert!(has_only_crlf(&replies));
+    has_committed
+}
+
+/// Sends two messages. Commands are bounded, and each recipient gets one result of bounded size.
+pub fn smtp_client(input: &[u8]) -> bool {
+    use client::{Answer, Output, Question};
+    // U+FFFD has three bytes.
+    const TEXT_BYTES_MAX: usize = 3 * REPLY_LINES_MAX * REPLY_LINE_BYTES_MAX;
+    const CONTENT: &[u8] = b"Subject: x\r\n\r\n.\r\n";
+    let ([by_line, lmtp, chunking, starttls, logs_in, ..], input) = switches(input);
+    let mut config = client::Config::new(Host::Domain(Domain::localhost()));
+    (config.lmtp, config.chunking, config.nonce) = (lmtp, chunking, "abc".into());
+    if starttls {
+        config.tls = client::Tls::Opportunistic;
+    }
+    config.login = logs_in.then(|| Credentials::Password {
+        username: "ann".into(),
+        password: "pencil".into(),
+    });
+    let mut envelope = Envelope::new(ReversePath::Null);
+    let recipients = ["bob@else.example", "carol@else.example"];
+    envelope.recipients.extend(
+        recipients
+            .iter()
+            .flat_map(|text| Mailbox::parse(text, false)),
+    );
+    let transaction = Box::new(client::Transaction {
+        envelope,
+        size: CONTENT.len() as u64,
+    });
+    let now = Instant::now();
+    let mut session = client::Session::new(Arc::new(config), now);
+    let mut packets = packets(input, by_line);
+    let (mut sent, mut done, mut written, mut is_delivered) = (0, 0, 0, false);
+    loop {
+        match session.drain() {
+            Output::Write(bytes) => written += bytes.len(),
+            Output::Ask(Question::Next) if sent == 2 => session.answer(Answer::Quit, now),
+            Output::Ask(Question::Next) => {
+                sent += 1;
+                session.answer(Answer::Send(transaction.clone()), now);
+            }
+            Output::Ask(Question::Body) => {
+                let bytes = Bytes::from_static(CONTENT);
+                session.answer(Answer::Body { bytes, last: true }, now);
+            }
+            Output::Ask(Question::PastDot) => session.answer(Answer::Proceed, now),
+            Output::StartTls => session.answer(Answer::Secured, now),
+            Output::Done(outcome) => {
+                done += 1;
+                assert_eq!(outcome.recipients.len(), recipients.len());
+                for result in outcome.recipients {
+                    assert!(result.text.len() <= TEXT_BYTES_MAX);
+                    is_delivered |= result.verdict == client::Verdict::Delivered;
+                }
+            }
+            Output::Broken(failure) => assert!(failure.text.len() <= TEXT_BYTES_MAX),
+            Output::Wait(_) => match packets.next() {
+                Some(packet) => session.feed(packet, now),
+                None => session.lost("the input ended", now),
+            },
+            Output::Close => break,
+        }
+        // SCRAM repeats the server's nonce.
+        assert!(written <= input.len() + 2048);
+    }
+    // The session may have ended while the last question was open.
+    assert!(done == sent || done + 1 == sent);
+    is_delivered
+}
