@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use proto::client::{ConfigView, PutChange, PutError, QueueClient};
+use proto::client::{ConfigView, OutdatedNode, PutChange, PutError, QueueClient};
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, PutConfigOutcome};
 use resource::{Audience, Document, DocumentKind};
 use tokio::time::Instant;
@@ -45,6 +45,8 @@ pub struct Pushed {
     pub revision: u64,
     /// Nodes that watch.
     pub nodes: Vec<ConfigNode>,
+    /// A node that would ignore a field of the RelayCluster. Its previous version stays in effect.
+    pub outdated: Option<OutdatedNode>,
 }
 
 impl Known {
@@ -101,6 +103,29 @@ impl Known {
             upserts,
             complete: false,
         }
+    }
+
+    /// `wanted` without a change to the RelayCluster that some node would ignore, and that node.
+    fn supported(
+        &self,
+        wanted: &[Document],
+        kept: &mut BTreeSet<String>,
+        view: &ConfigView,
+    ) -> (Vec<Document>, Option<OutdatedNode>) {
+        let (mut supported, mut outdated) = (Vec::new(), None);
+        for document in wanted {
+            if let Some(Err(node)) = document.access_limit().map(|f| view.check_access_limit(f)) {
+                outdated = Some(node);
+                // Without any version, nodes would also miss restrictions that they do enforce.
+                let key = document.key.to_string();
+                if self.documents.contains_key(&key) {
+                    kept.insert(key);
+                    continue;
+                }
+            }
+            supported.push(document.clone());
+        }
+        (supported, outdated)
     }
 
     /// It was written.
@@ -166,6 +191,9 @@ pub async fn push(
             Known::of(&view)
         }
     };
+    let mut kept = kept.clone();
+    let (wanted, outdated) = known.supported(wanted, &mut kept, &view);
+    let (wanted, kept) = (wanted.as_slice(), &kept);
     let stays = retire::look(queue, &mut known, wanted).await?;
     // A domain that is another's from now on is free before it is taken.
     let all = [stays.documents.as_slice(), wanted].concat();
@@ -175,6 +203,7 @@ pub async fn push(
             known,
             revision: view.revision,
             nodes: view.nodes,
+            outdated,
         });
     }
     let mut put = client
@@ -203,6 +232,7 @@ pub async fn push(
         known,
         revision,
         nodes,
+        outdated,
     })
 }
 
@@ -250,6 +280,45 @@ mod tests {
         assert_eq!(known.revision_of("RelayDomain/a/x"), Some(9));
         assert_eq!(known.revision_of("RelayDomain/a/y"), None);
         assert_eq!(known.change(&second, &none, &within), PutChange::default());
+    }
+
+    #[test]
+    fn an_access_limit_waits_for_older_nodes_while_other_changes_go_on() {
+        let cluster = |access: &str| {
+            let text = format!(
+                "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: r}}\nspec: {{access: {{{access}}}}}\n"
+            );
+            let compiled = resource::compile_dir(vec![("r.yaml".into(), text)]).unwrap();
+            compiled.documents
+        };
+        let within = OverQuota::default();
+        let mut known = Known::of(&ConfigView::default());
+        known.note(&known.change(&cluster(""), &BTreeSet::new(), &within), 1);
+        for (access, role, feature_level, waits) in [
+            ("nextHopNetworks: []", "delivery", 0, true),
+            ("maxTokenLifetimeSeconds: 3600", "edge", 0, true),
+            ("nextHopNetworks: []", "delivery", 1, false),
+            ("nextHopNetworks: []", "queue", 0, false),
+            ("sinkNetworks: [10.0.0.0/8]", "delivery", 0, false),
+        ] {
+            let node = ConfigNode {
+                role: role.into(),
+                acknowledged: 1,
+                feature_level,
+                ..ConfigNode::default()
+            };
+            let view = ConfigView {
+                nodes: vec![node],
+                ..ConfigView::default()
+            };
+            let wanted = [cluster(access), vec![document("x", 1, b"x")]].concat();
+            let mut kept = BTreeSet::new();
+            let (supported, outdated) = known.supported(&wanted, &mut kept, &view);
+            let change = known.change(&supported, &kept, &within);
+            assert_eq!(outdated.is_some(), waits, "{access} {role}");
+            assert_eq!(change.upserts.len(), if waits { 1 } else { 2 });
+            assert!(change.deletes.is_empty());
+        }
     }
 
     #[test]

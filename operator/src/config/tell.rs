@@ -190,14 +190,14 @@ impl StatusWriter<'_> {
         let own = sent(&key, Audience::All);
         let progress = own.map_or_else(Progress::Waits, |sent| sent.progress);
         waits |= matches!(progress, Progress::Waits(_)) && nodes.total() > 0;
-        let synced = match self.compiled.lacks_seal {
-            false => Ok((
-                pushed.revision,
-                progress,
-                nodes.with(pushed.revision),
-                nodes.total(),
-            )),
-            true => Err((Reason::KeyUnreadable, no_sealing_key(name))),
+        let synced = if self.compiled.lacks_seal {
+            Err((Reason::KeyUnreadable, no_sealing_key(name)))
+        } else if let Some(node) = &pushed.outdated {
+            waits = true;
+            Err((Reason::Rejected, node.to_string()))
+        } else {
+            let with = nodes.with(pushed.revision);
+            Ok((pushed.revision, progress, with, nodes.total()))
         };
         status::tell_cluster(self.context, self.cluster, cluster_id, synced).await?;
         Ok(waits || self.compiled.lacks_seal)

@@ -41,6 +41,10 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
         );
     }
     let client = connect(&settings.connection)?;
+    if let Some(field) = compiled.documents.iter().find_map(Document::access_limit) {
+        let view = client.config().writers_and_nodes().await?;
+        view.check_access_limit(field).map_err(Failure::failed)?;
+    }
     let secrets = sealed::secrets(&client, &settings, &mut compiled).await?;
     let all = compiled
         .documents

@@ -8,6 +8,7 @@ mod watch;
 use bytes::Bytes;
 
 use super::{CallError, QueueClient};
+use crate::Role;
 use crate::client::route::Channel;
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::config_client::ConfigClient as Stub;
@@ -18,6 +19,9 @@ pub use watch::{ConfigNews, ConfigStream};
 
 /// The feature level from which delivery nodes suppress whole domains.
 pub const DOMAIN_SUPPRESSION_SINCE: u32 = 1;
+/// The feature level from which nodes enforce `access.nextHopNetworks` and
+/// `access.maxTokenLifetimeSeconds`.
+const ACCESS_LIMITS_SINCE: u32 = 1;
 /// The feature level that this program reports. Raise it for a setting that older nodes would
 /// ignore without an error, so that commands can detect them.
 const FEATURE_LEVEL: u32 = DOMAIN_SUPPRESSION_SINCE;
@@ -51,6 +55,38 @@ impl ConfigView {
         let found = self.writers.iter().find(|one| one.name == writer);
         found.map_or(0, |one| one.revision)
     }
+
+    /// Checks that every edge and delivery node would enforce `field`, one of the RelayCluster's
+    /// access limits.
+    ///
+    /// # Errors
+    /// Names the first node that would ignore it.
+    pub fn check_access_limit(&self, field: &'static str) -> Result<(), OutdatedNode> {
+        let outdated = self.nodes.iter().find(|node| {
+            // A node is listed as soon as it watches, a moment before it reports its level.
+            let has_reported = node.acknowledged > 0 || !node.ca_hash.is_empty();
+            let uses_it = node.role != Role::Queue.as_str() && node.files.is_empty();
+            has_reported && uses_it && node.feature_level < ACCESS_LIMITS_SINCE
+        });
+        outdated.map_or(Ok(()), |node| {
+            Err(OutdatedNode {
+                role: node.role.clone(),
+                name: node.name.clone(),
+                field,
+            })
+        })
+    }
+}
+
+/// A node would ignore a setting without an error.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{role} node {name} has not confirmed that it enforces {field}; upgrade all nodes first, or remove the field"
+)]
+pub struct OutdatedNode {
+    role: String,
+    name: String,
+    field: &'static str,
 }
 
 fn stub(channel: Channel) -> Stub<Channel> {
