@@ -108,16 +108,15 @@ async fn add(flags: Add) -> Result<(), Failure> {
         })
         .collect();
     let (client, lists) = open(&flags.target).await?;
+    Cluster::ask(&client).await.verify(&entries)?;
     for entry in &entries {
         lists.put(entry).await?;
     }
-    let verified = Cluster::ask(&client).await.verify(&entries);
     match flags.output {
         Output::Json => print_json(&json!({ "entries": to_json(&entries) })),
-        Output::Table if verified.is_ok() => print!("Suppressed:\n{}", to_table(&entries)),
-        Output::Table => print!("Stored:\n{}", to_table(&entries)),
+        Output::Table => print!("Suppressed:\n{}", to_table(&entries)),
     }
-    verified
+    Ok(())
 }
 
 async fn remove(flags: Remove) -> Result<(), Failure> {
@@ -193,6 +192,7 @@ async fn import(flags: Import) -> Result<(), Failure> {
         }
     }
     let (client, lists) = open(&flags.target).await?;
+    Cluster::ask(&client).await.verify(&entries)?;
     let merged = lists.merge(&entries).await;
     let imported = merged.inspect_err(|_| {
         eprintln!("postroad: the import is incomplete; it is safe to run it again")
@@ -206,7 +206,7 @@ async fn import(flags: Import) -> Result<(), Failure> {
             "{imported} imported, {unchanged} already on the list, {expired} expired, {invalid} invalid"
         ),
     }
-    Cluster::ask(&client).await.verify(&entries)
+    Ok(())
 }
 
 async fn export(flags: Export) -> Result<(), Failure> {

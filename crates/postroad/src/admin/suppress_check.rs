@@ -55,7 +55,7 @@ impl Cluster {
         }
     }
 
-    /// Warns of stored entries that can match nothing.
+    /// Warns of entries that can match nothing.
     ///
     /// # Errors
     /// A delivery node would ignore one of them.
@@ -77,8 +77,8 @@ impl Cluster {
             return Ok(());
         }
         Err(Failure::Failed(format!(
-            "the entries are stored, but delivery node {old} has not confirmed that it suppresses whole domains, and may still send \
-             to them; upgrade all delivery and queue nodes, or add the single addresses"
+            "nothing was added: delivery node {old} has not confirmed that it suppresses whole domains; \
+             upgrade all delivery and queue nodes, or add the single addresses"
         )))
     }
 }
