@@ -15,6 +15,7 @@ use proto::Role;
 use proto::client::{ClientConfig, QueueClient};
 use proto::pki::{self, Pair};
 use proto::tls::NodeTls;
+use resource::{AddressScope, address_scope};
 use tokio::time::Instant;
 
 use crate::conditions::sanitize;
@@ -238,11 +239,7 @@ impl Context {
 
 /// Whether a tenant's zone may direct the operator's queries to this address.
 fn may_be_name_server(address: IpAddr) -> bool {
-    let link_local = match address.to_canonical() {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    };
-    !link_local && !address.is_multicast() && !address.is_unspecified()
+    address_scope(address) != AddressScope::Never
 }
 
 #[cfg(test)]
@@ -265,6 +262,7 @@ mod tests {
             ("169.254.169.254", false),
             ("::ffff:169.254.169.254", false),
             ("fe80::1", false),
+            ("fd00:ec2::254", false),
             ("224.0.0.251", false),
         ] {
             assert_eq!(
