@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mail::author::{AUTHORS_MAX, Authors};
 use mail::header::HeaderScanner;
 use mail::limits::{FIELD_BYTES_MAX, MAILBOX_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
 use mail::submission::{Missing, SubmittedHeader};
@@ -55,6 +56,9 @@ pub fn header(input: &[u8]) -> bool {
     }
     assert!(mail::author::of_header(input).len() <= input.len());
     assert!(mail::author::domains(input).len() <= input.len());
+    if let Ok(authors) = Authors::of_header(input) {
+        assert!((1..=AUTHORS_MAX).contains(&authors.all().count()));
+    }
     verify::carries_id(input, "mx.example");
 
     let mut submitted = SubmittedHeader::new(Missing {
