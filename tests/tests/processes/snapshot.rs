@@ -151,11 +151,14 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
             .iter()
             .filter(body)
             .filter(|r| !rotten.contains(&r.entry()))
+            .filter(|r| match flip(&r.file, r.in_body()) {
+                Ok(()) => true,
+                // The node runs, and may have collected the segment.
+                Err(_) if !r.file.exists() => false,
+                Err(error) => panic!("{error:#}"),
+            })
             .take(ROTTEN)
             .collect();
-        for record in &fresh {
-            flip(&record.file, record.in_body()).unwrap();
-        }
         rotten.extend(fresh.iter().map(|r| r.entry()));
     }
     assert_eq!(rotten.len(), 2 * ROTTEN);

@@ -59,7 +59,11 @@ pub fn records(data: &Path) -> Result<Vec<Record>> {
     files.sort();
     let mut all = Vec::new();
     for file in files {
-        of_segment(&file, &mut all)?;
+        match of_segment(&file, &mut all) {
+            // A running node has collected it since the listing.
+            Err(_) if !file.exists() => {}
+            result => result?,
+        }
     }
     Ok(all)
 }
