@@ -231,7 +231,8 @@ spec:
                       sender:
                         description: |-
                           The address that all mail to this host is sent from, for providers that take mail from the account's own address only: it replaces
-                          the author's in From and in the envelope, and the author moves to Reply-To. Absent: mail is sent as it is.
+                          the author's in From and in the envelope, and the author moves to Reply-To. In a RelayDomain it cannot be in another
+                          namespace's domain. Absent: mail is sent as it is.
                         maxLength: 318
                         minLength: 3
                         pattern: >-
@@ -395,7 +396,8 @@ spec:
                         sender:
                           description: |-
                             The address that all mail to this host is sent from, for providers that take mail from the account's own address only: it replaces
-                            the author's in From and in the envelope, and the author moves to Reply-To. Absent: mail is sent as it is.
+                            the author's in From and in the envelope, and the author moves to Reply-To. In a RelayDomain it cannot be in another
+                            namespace's domain. Absent: mail is sent as it is.
                           maxLength: 318
                           minLength: 3
                           pattern: >-

@@ -123,11 +123,34 @@ spec:
                     - Trust
                     - DNS
                     type: string
+                  maxTokenLifetimeSeconds:
+                    description: |-
+                      A ServiceAccount token that was issued for longer cannot log in, seconds. A token outlives its pod by at most this time.
+                      Absent: 86400.
+                    maximum: 315360000.0
+                    minimum: 600.0
+                    type: integer
                   networks:
                     default: []
                     description: |-
-                      Every network of a RelayDomain must lie inside one of these, never /0. A declared RelayCluster with an empty list
-                      allows none.
+                      Every network of a RelayDomain must lie inside one of these, never /0. An empty list allows none. So does an absent one,
+                      except that in files (`-f`) it does not restrict the RelayCluster's own namespace.
+                    items:
+                      maxLength: 49
+                      type: string
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-validations:
+                    - message: >-
+                        each network is CIDR with no bits behind its prefix, like 192.0.2.0/24 or
+                        2001:db8::/32, and never /0
+                      rule: >-
+                        self.all(n, isCIDR(n) && cidr(n).prefixLength() > 0 && cidr(n) ==
+                        cidr(n).masked())
+                  nextHopNetworks:
+                    description: |-
+                      Private and loopback networks in which targets, tenants' smart hosts and MX hosts may be, as CIDR. Absent: all. Empty: none.
+                      A DeliveryPool's smart hosts are not restricted. Link-local and metadata addresses are never allowed.
                     items:
                       maxLength: 49
                       type: string
