@@ -25,6 +25,8 @@ const REMEMBERED_MAX: usize = 20_000;
 pub(crate) struct Logins {
     /// Half of the CPUs at most: mail goes on whatever passwords are tried.
     places: Arc<Semaphore>,
+    /// Accounts with expensive verifiers wait here instead, so that they delay only each other.
+    expensive_places: Arc<Semaphore>,
     /// Which passwords were right, by their HMAC with the verifier that knew them: one that is the account's no more is not found.
     right: Mutex<Recent<[u8; 32], ()>>,
     /// By chance, and known to this process alone.
@@ -38,6 +40,7 @@ impl Logins {
         let key: [u8; 32] = rand::random();
         Logins {
             places: Arc::new(Semaphore::new((cpus / 2).max(1))),
+            expensive_places: Arc::new(Semaphore::new(1)),
             right: Mutex::new(Recent::new(REMEMBERED_FOR, REMEMBERED_MAX)),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             failed: Mutex::default(),
@@ -63,7 +66,7 @@ impl Logins {
         verifiers.resize_with(VERIFIERS_MAX.max(own.len()), || {
             Verifier::decoy("", &[0; 32])
         });
-        let place = self.places.clone().acquire_owned().await;
+        let place = self.places_for(own).clone().acquire_owned().await;
         let check = tokio::task::spawn_blocking(move || {
             let _place = place;
             let mut verifiers = verifiers.iter();
@@ -77,6 +80,14 @@ impl Logins {
         };
         lock(&self.right).get_or_new(tags[found], Instant::now());
         Ok(Some(own[found].clone()))
+    }
+
+    fn places_for(&self, verifiers: &[Verifier]) -> &Arc<Semaphore> {
+        if verifiers.iter().any(Verifier::is_expensive) {
+            &self.expensive_places
+        } else {
+            &self.places
+        }
     }
 
     fn tag(&self, verifier: &Verifier, password: &Secret) -> [u8; 32] {
@@ -103,4 +114,20 @@ pub(crate) fn verifiers(
     }
     let decoy = Verifier::decoy(&username.to_lowercase(), &key);
     account.map_or(vec![decoy], |account| account.verifiers.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expensive_verifiers_do_not_occupy_the_places_of_others() {
+        let logins = Logins::new();
+        let usual = Verifier::decoy("ann", &[0; 32]);
+        let text = usual.to_string().replacen("10000:", "1000000:", 1);
+        let expensive = logins.places_for(&[usual.clone(), text.parse().unwrap()]);
+        let _all = expensive.try_acquire_many(expensive.available_permits() as u32);
+        assert_eq!(expensive.available_permits(), 0);
+        assert!(logins.places_for(&[usual]).try_acquire().is_ok());
+    }
 }

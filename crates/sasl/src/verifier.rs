@@ -76,6 +76,11 @@ impl Verifier {
         }
     }
 
+    /// Whether checking a password takes longer than with the verifiers that we generate.
+    pub fn is_expensive(&self) -> bool {
+        self.iterations.get() > ITERATIONS
+    }
+
     /// A client that logs in by SCRAM can be checked against both at once.
     pub fn shares_salt(&self, other: &Verifier) -> bool {
         (&self.salt, self.iterations) == (&other.salt, other.iterations)
