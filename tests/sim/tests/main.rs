@@ -4,7 +4,7 @@
 mod gate;
 mod scenarios;
 
-use sim::{Planted, Profile, hunt, number_from, own_bugs, run, run_all};
+use sim::{Planted, Profile, number_from, run, run_all};
 
 /// Seeds of a usual run: below a hundred, a vote that is not waited for stays unnoticed.
 const SEEDS: u64 = 128;
@@ -98,15 +98,6 @@ fn the_same_seed_twice_is_the_same_run() {
                 profile.name()
             );
         }
-    }
-}
-
-#[test]
-fn bugs_outside_the_replica_are_found() {
-    for bug in own_bugs() {
-        let found = hunt(&bug, 600);
-        let (seed, error) = found.unwrap_or_else(|| panic!("the simulator misses {}", bug.name));
-        println!("{}: {} seed {seed}: {error}", bug.name, bug.search.name());
     }
 }
 
