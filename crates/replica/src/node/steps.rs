@@ -245,18 +245,13 @@ impl Group {
 
     fn look_at_learners(&mut self) {
         let raft = &self.raw.raft;
-        let committed = raft.raft_log.committed;
-        let lack = self.config.limits.caught_up_entries;
         let caught_up: BTreeMap<u64, u64> = self
             .members
             .learners
             .iter()
             .filter(|learner| {
-                raft.prs().get(**learner).is_some_and(|progress| {
-                    progress.state == ProgressState::Replicate
-                        && progress.matched + lack >= committed
-                        && progress.matched > 0
-                })
+                let progress = raft.prs().get(**learner);
+                progress.is_some_and(|progress| self.keeps_up(progress) && progress.matched > 0)
             })
             .map(|learner| {
                 let since = self.steps.caught_up.get(learner);
@@ -264,6 +259,20 @@ impl Group {
             })
             .collect();
         self.steps.caught_up = caught_up;
+    }
+
+    /// Whether a replica has, or nearly has, what is committed.
+    fn keeps_up(&self, progress: &raft::Progress) -> bool {
+        let log = &self.raw.raft.raft_log;
+        match progress.state {
+            ProgressState::Replicate => {
+                progress.matched + self.config.limits.caught_up_entries >= log.committed
+            }
+            // raft-rs leaves this state only when a new entry is acknowledged, which an idle group
+            // may never have.
+            ProgressState::Probe => progress.matched == log.last_index(),
+            ProgressState::Snapshot => false,
+        }
     }
 
     fn is_ready(&self, learner: u64) -> bool {
@@ -283,11 +292,7 @@ impl Group {
     fn prefer_leader(&mut self) {
         let own = self.config.peer_id;
         let preferred = self.steps.plan.as_ref().map_or(0, |plan| plan.leader);
-        let committed = self.raw.raft.raft_log.committed;
-        let lack = self.config.limits.caught_up_entries;
-        let keeps_up = |progress: &raft::Progress| {
-            progress.state == ProgressState::Replicate && progress.matched + lack >= committed
-        };
+        let keeps_up = |progress| self.keeps_up(progress);
         let fit = preferred != own
             && self.members.voters.contains(&preferred)
             && self.is_alive(preferred)

@@ -55,3 +55,41 @@ fn the_log_waits_for_a_snapshot_that_was_made_behind_where_everybody_else_is() {
     assert_eq!(room.groups[2].status().applied, 11, "it needs no other one");
     assert_eq!(truncate(&mut room, 11), 12);
 }
+
+#[test]
+fn an_idle_group_promotes_a_learner_whose_snapshot_is_installed_before_it_is_reported() {
+    let groups = (1..=4).map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20));
+    let mut room = Room::new(groups.collect());
+    room.dead = Some(3);
+    room.tick(12);
+    room.handle(0, Input::Propose(vec![proposal(0, 10)]));
+    room.tick(4);
+    let (upto, over_budget) = (room.groups[0].status().applied, false);
+    room.handle(0, Input::Truncate { upto, over_budget });
+    room.dead = None;
+    let plan = Plan {
+        version: 1,
+        voters: [1, 2, 4].into(),
+        leader: 1,
+    };
+    room.handle(0, Input::Plan(plan));
+    let mut sent = 0;
+    for _ in 0..400 {
+        room.tick(1);
+        let is_send = |event: &mut (usize, Action)| {
+            matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
+        };
+        let send = room.events.extract_if(.., is_send).next();
+        if let Some((k, Action::Snapshot(SnapshotAction::Send { to, id, message }))) = send {
+            room.handle(3, Input::Snapshot(SnapshotInput::Staged(*message)));
+            room.carry(|| Fate::Arrives);
+            room.tick(4);
+            let staged = true;
+            room.handle(k, Input::Snapshot(SnapshotInput::Sent { to, id, staged }));
+            sent += 1;
+        }
+        room.carry(|| Fate::Arrives);
+    }
+    assert_eq!(sent, 1);
+    assert!(room.groups[0].members().voters.contains(&4));
+}
