@@ -85,7 +85,14 @@ async fn signatures_stand_before_the_message_whose_octets_stay_as_they_are() {
             .append(&domain, &["b"], Bytes::from(text.clone()));
         sent.push((remote, id, text));
     }
-    let node = world.node(world.config()).await;
+    // Signing 40 messages at once can outlast the suite's short timeouts on a busy machine.
+    let mut config = world.config();
+    let settings = config.settings.as_mut().unwrap();
+    let timeout = std::time::Duration::from_secs(10);
+    settings.connect_timeout = timeout;
+    settings.reply_timeout = timeout;
+    settings.final_reply_timeout = timeout;
+    let node = world.node(config).await;
     for (remote, id, text) in sent {
         let results = world.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");

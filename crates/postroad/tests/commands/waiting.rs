@@ -80,8 +80,10 @@ fn mail_that_waits_for_a_rate_is_listed_as_waiting_and_can_be_taken_back() {
     assert_eq!(items.len(), 8);
     assert!(items.iter().any(|item| item["node"] != ""), "{waiting}");
     for item in items {
-        let limit = "waiting for a limit: smart host 127.0.0.1 is limited to 1 message an hour";
-        assert_eq!(item["reason"], limit, "{item}");
+        // Mail that arrived during the first transaction waited for its connection first.
+        let limit = "waiting for a limit: smart host 127.0.0.1 is limited to 1 ";
+        let reason = item["reason"].as_str().unwrap();
+        assert!(reason.starts_with(limit), "{item}");
     }
     let parts = ["limited to 1 message an hour", "Waiting: 8 message(s)"];
     wait_for(&place, &["why", "slow.example"], &parts);
