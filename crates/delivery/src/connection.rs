@@ -165,7 +165,7 @@ impl Connection {
         })
     }
 
-    /// See `Session::noise`. Tenants must not see it.
+    /// The first non-SMTP line that the peer sent. Log it, but never show it to tenants.
     pub(crate) fn noise(&self) -> Option<&str> {
         self.session.noise()
     }

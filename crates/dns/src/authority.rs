@@ -20,7 +20,7 @@ use crate::{AddressAnswer, Error, machine, name as names};
 const SERVERS_MAX: usize = 13;
 /// Addresses of one server that are tried until one answers.
 const ADDRESSES_MAX: usize = 4;
-/// Aliases (CNAME) that are followed for one name.
+/// Maximum length of a CNAME chain.
 const ALIASES_MAX: u8 = 8;
 
 /// What was said of the TXT records of a name.

@@ -126,7 +126,8 @@ impl ClusterClock {
         let is_credible = |ms: &u64| {
             *ms <= previous.plus(GAP_MAX_MS).0 || is_new || planted(Bug::FollowsClockJump)
         };
-        // Wall time comes first, so that the offset disappears when a wrong clock is corrected.
+        // Try the plain wall time before the stored offset, so that correcting a wrong clock
+        // resets the offset to zero.
         let caught_up = Some(wall_ms).filter(|ms| ms + TOLERANCE_MS >= previous.0);
         let mut candidates = caught_up.into_iter().chain([stored.to_cluster(wall_ms).0]);
         let credible = candidates.find(is_credible);

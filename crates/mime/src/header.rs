@@ -115,7 +115,8 @@ pub(crate) fn rewrite(block: &[u8], takes: Takes, change: Change, out: &mut Vec<
     }
 }
 
-/// The most bytes that [`rewrite`] adds to a block to declare an encoding and a character set.
+/// Upper bound on the bytes that [`rewrite`] adds to a header block for the transfer encoding
+/// and charset.
 pub(crate) fn growth_if_encoded(block: &[u8]) -> usize {
     let longest = Change {
         encoding: Some("quoted-printable"),

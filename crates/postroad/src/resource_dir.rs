@@ -301,7 +301,7 @@ impl Watcher {
             Ok(found) if again && found.secrets.look_again && self.refused.is_none() => {}
             Ok(found) => crate::threads::long(|| self.take(found)),
             Err(error) => {
-                // What could not be read is read again, and not only when it changes: the system may have been short of something.
+                // I/O errors can be transient, so retry even if the files have not changed.
                 self.refused = match error {
                     DirError::Io { .. } => Some(None),
                     _ => Some(seen),

@@ -35,7 +35,8 @@ struct Candidate {
     is_domain: bool,
 }
 
-/// The shards and hashes of keys that were not listed when their recipients were screened.
+/// `(shard, hash)` of each lookup that found no entry. Used to detect entries that are added
+/// while the message waits.
 #[derive(Default, Debug)]
 pub struct Unlisted(Vec<(u32, u32)>);
 

@@ -101,7 +101,7 @@ impl Source {
         }
     }
 
-    /// The reason of the event for the text that [`Source::tell`] returns.
+    /// The `reason` field of the Kubernetes warning event about this source.
     pub fn event_reason(self) -> &'static str {
         match self {
             Source::Balancer(_) => "SourceAddressHidden",

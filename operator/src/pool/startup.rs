@@ -252,7 +252,7 @@ fn waiting(pod: &str, container: &ContainerStatus, waited: SignedDuration) -> Op
 }
 
 /// Adds the obstacles to the conditions of a pool that is not ready. Call it after `Ready` is set.
-/// Returns the reason and the text if the pool is stalled by them.
+/// Returns the reason and message for `Stalled` if an obstacle needs an administrator.
 pub fn report(
     mut obstacles: Vec<Obstacle>,
     conditions: &mut Conditions<'_>,

@@ -33,7 +33,7 @@ fn a_message_that_keeps_crashing_up_is_held() {
             std::thread::spawn(move || stall(&socket, &tell));
         }
     });
-    // The other message is in flight at every crash: its host does not greet until the end.
+    // The second message's host withholds its greeting, so it is in flight at every crash.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
     let other = format!(

@@ -84,7 +84,8 @@ pub(super) fn unescape(cell: &str) -> String {
     text
 }
 
-/// The character whose escape `text` starts with, and the length of that escape in bytes.
+/// Decodes the `\uXXXX` escape at the start of `text`. Returns the character and the number of
+/// bytes consumed.
 fn escaped_char(text: &str) -> Option<(char, usize)> {
     const UNIT_BYTES: usize = "\\u0000".len();
     let units = [0, UNIT_BYTES].into_iter().map_while(|at| {

@@ -145,7 +145,7 @@ impl Finding {
         self.at_least |= more;
     }
 
-    /// Both have the same hosts and limits, and are stopped for the same reason, if at all.
+    /// Whether two findings have the same hosts, limits and pause, and can be shown as one.
     pub fn is_same_route(&self, other: &Finding) -> bool {
         let stop = |one: &Finding| one.stop().map(|stop| stop.text.clone());
         self.hosts == other.hosts && self.limits == other.limits && stop(self) == stop(other)
