@@ -10,18 +10,18 @@ use kube::runtime::controller::Action;
 use resource::{ClusterRef, Condition, EventSink, SubmissionAccount};
 use serde_json::json;
 
-use crate::config::named_cluster;
+use crate::config::resolve_cluster_ref;
 use crate::context::Context;
-use crate::domain::without_cluster;
+use crate::domain::missing_cluster_conditions;
 use crate::error::Error;
 use crate::kinds::Kind;
 use crate::ssa::{self, Controller};
-use crate::{lookup, place};
+use crate::{lookup, namespace_and_name};
 
 /// The cluster may come, and nobody tells.
-const SOON: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Nothing is to be done.
-const AT_REST: Duration = Duration::from_secs(600);
+const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Says of an account when there is no cluster for it.
 pub async fn reconcile(
@@ -44,21 +44,21 @@ async fn check<K: Kind<Scope = NamespaceResourceScope>>(
     before: &[Condition],
     context: &Context,
 ) -> Result<Action, Error> {
-    let (home, cluster) = named_cluster(reference, object.namespace());
+    let (home, cluster) = resolve_cluster_ref(reference, object.namespace());
     if lookup::cluster(&context.client, &home, &cluster)
         .await?
         .is_some()
     {
-        return Ok(Action::requeue(AT_REST));
+        return Ok(Action::requeue(IDLE_INTERVAL));
     }
     let generation = object.meta().generation;
-    let said = without_cluster(before, generation, (&home, &cluster));
-    if let Some(conditions) = said {
+    let updated = missing_cluster_conditions(before, generation, (&home, &cluster));
+    if let Some(conditions) = updated {
         let status = json!({"observedGeneration": generation, "conditions": conditions});
-        let (namespace, name) = place(object)?;
+        let (namespace, name) = namespace_and_name(object)?;
         let api: Api<K> = Api::namespaced(context.client.clone(), namespace);
         // In the name of who judges: it writes the same fields once there is a cluster.
         ssa::apply_status(&api, Controller::Config, name, &status).await?;
     }
-    Ok(Action::requeue(SOON))
+    Ok(Action::requeue(RETRY_INTERVAL))
 }

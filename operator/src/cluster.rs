@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::Api;
 use kube::runtime::controller::Action;
-use resource::encode::{self, Named};
+use resource::encode::{self, ResourceId};
 use resource::{DeliveryPool, EdgePool, QueuePool, RelayCluster, Retention};
 use serde_json::json;
 
@@ -17,34 +17,35 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::pool::maintenance::Schedule;
 use crate::pool::status::{PoolState, aggregate};
-use crate::pool::{image_of, of_cluster};
+use crate::pool::{image_of, list_in_cluster};
 use crate::queue_pool::{self, declared_hash, leftover};
 use crate::ssa::{self, Controller};
-use crate::{hostname, internal_ca, names, pki, place};
+use crate::{hostname, internal_ca, names, namespace_and_name, pki};
 
 /// What a RelayCluster's status speaks of, as far as this controller writes it.
 const CONDITIONS: [&str; 3] = ["Ready", "CertificateAuthorityReady", "HostnameQualified"];
 /// Certificates are looked at this often, also when nothing changes.
-const LOOK_AGAIN: Duration = Duration::from_secs(600);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Brings one cluster to what is declared.
 pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Result<Action, Error> {
-    let (namespace, name) = place(&*cluster)?;
+    let (namespace, name) = namespace_and_name(&*cluster)?;
     let before = cluster.status.clone().unwrap_or_default();
-    let ca = ca_and_seal(&context, &cluster).await?;
+    let ca = reconcile_ca_and_sealing_key(&context, &cluster).await?;
     let image = image_of(&cluster, &context.node_image);
-    let edge: Vec<EdgePool> = of_cluster(&context, namespace, |pool: &EdgePool| {
+    let edge: Vec<EdgePool> = list_in_cluster(&context, namespace, |pool: &EdgePool| {
         pool.spec.cluster_ref.name == name
     })
     .await?;
-    let queue: Vec<QueuePool> = of_cluster(&context, namespace, |pool: &QueuePool| {
+    let queue: Vec<QueuePool> = list_in_cluster(&context, namespace, |pool: &QueuePool| {
         pool.spec.cluster_ref.name == name
     })
     .await?;
-    let delivery: Vec<DeliveryPool> = of_cluster(&context, namespace, |pool: &DeliveryPool| {
-        pool.spec.cluster_ref.name == name
-    })
-    .await?;
+    let delivery: Vec<DeliveryPool> =
+        list_in_cluster(&context, namespace, |pool: &DeliveryPool| {
+            pool.spec.cluster_ref.name == name
+        })
+        .await?;
     let counts = [
         count(edge.iter().map(|pool| {
             let ready = pool
@@ -75,7 +76,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         Timestamp::now(),
     );
     let ends = ca.report(namespace, name, &mut conditions);
-    let (good, reason, text) = hostname::judge(&cluster, &delivery);
+    let (good, reason, text) = hostname::hostname_condition(&cluster, &delivery);
     conditions.set("HostnameQualified", good, reason, text);
     report_counts(&counts, &queue, &mut conditions);
     if let Some(pool) = queue.first().filter(|_| cluster.spec.paused) {
@@ -86,13 +87,13 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
             &mut conditions,
         );
     }
-    let mut pools: Vec<PoolState> = queue.iter().map(PoolState::of).collect();
+    let mut pools: Vec<PoolState> = queue.iter().map(PoolState::from_pool).collect();
     if !pools.is_empty() {
-        pools.extend(delivery.iter().map(PoolState::of));
-        pools.extend(edge.iter().map(PoolState::of));
+        pools.extend(delivery.iter().map(PoolState::from_pool));
+        pools.extend(edge.iter().map(PoolState::from_pool));
         aggregate(&cluster, &pools, &mut conditions);
     }
-    let schedule = Schedule::of(&cluster, Timestamp::now());
+    let schedule = Schedule::evaluate(&cluster, Timestamp::now());
     schedule.report(&mut conditions);
     report_invalid(&cluster, &mut conditions);
     conditions.summarize();
@@ -109,9 +110,9 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     }
     let api: Api<RelayCluster> = Api::namespaced(context.client.clone(), namespace);
     ssa::apply_status(&api, Controller::Cluster, name, &ca.with_rotation(status)).await?;
-    let waits = context.cache::<internal_ca::Waits>();
+    let waits = context.cache::<internal_ca::RotationWaits>();
     let waited = waits.record(format!("{namespace}/{name}"), &ca, Instant::now());
-    let pause = schedule.limit(ca.requeue(LOOK_AGAIN, waited), Timestamp::now());
+    let pause = schedule.limit(ca.requeue(RESYNC_INTERVAL, waited), Timestamp::now());
     Ok(Action::requeue(pause))
 }
 
@@ -137,7 +138,7 @@ fn report_counts(counts: &[(i32, i32); 3], queue: &[QueuePool], conditions: &mut
 
 /// Nodes keep their configuration while the spec is invalid, so their readiness says nothing of it.
 fn report_invalid(cluster: &RelayCluster, conditions: &mut Conditions<'_>) {
-    let of = Named {
+    let of = ResourceId {
         namespace: "",
         name: "",
         generation: 0,
@@ -163,14 +164,16 @@ fn report_unapplied(pods: &[Pod], hash: &str, conditions: &mut Conditions<'_>) {
 
 /// The CA, and what nodes trust. A paused cluster gets neither a CA nor a sealing key, and what `deletionPolicy` says later waits;
 /// but its pools' certificates are renewed, so its nodes are told what to trust: else it would end with the first of them.
-async fn ca_and_seal(
+async fn reconcile_ca_and_sealing_key(
     context: &Context,
     cluster: &RelayCluster,
 ) -> Result<internal_ca::Status, Error> {
-    let (namespace, name) = place(cluster)?;
+    let (namespace, name) = namespace_and_name(cluster)?;
     let client = &context.client;
-    let outlives = leftover::needs_all(context, namespace, name).await?;
-    let declared = outlives.then(|| leftover::declared(cluster)).transpose()?;
+    let outlives = leftover::must_drain_queue(context, namespace, name).await?;
+    let declared = outlives
+        .then(|| leftover::serialize_cluster(cluster))
+        .transpose()?;
     let mut owner = cluster.clone();
     if outlives {
         // They go with the queue then.
@@ -178,7 +181,7 @@ async fn ca_and_seal(
     }
     let ca = internal_ca::reconcile(context, &owner, declared).await?;
     if !cluster.spec.paused {
-        pki::ensure_seal(client, &owner).await?;
+        pki::ensure_sealing_key(client, &owner).await?;
     }
     Ok(ca)
 }
@@ -222,12 +225,12 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_with_too_many_nodes_does_not_make_up_for_one_with_too_few() {
+    fn surplus_nodes_do_not_offset_another_pool() {
         assert_eq!(count([(4, 2), (0, 2)].into_iter()), (2, 4));
     }
 
     #[test]
-    fn a_new_operator_changes_no_image_and_a_declared_one_wins() {
+    fn operator_upgrade_keeps_image_unless_spec_sets_one() {
         let mut cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
         assert_eq!(image_of(&cluster, "new"), "new");
         cluster.status = Some(RelayClusterStatus {

@@ -12,7 +12,7 @@ use table::{REASONS, TYPES};
 /// Bytes of a message. The API server refuses the whole status if one exceeds 32,768 characters.
 const MESSAGE_BYTES_MAX: usize = 8192;
 /// Marks the end of a text that was cut.
-const CUT: &str = "…";
+const ELLIPSIS: &str = "…";
 
 impl Reason {
     /// As it stands in the status.
@@ -42,8 +42,14 @@ impl<'a> Conditions<'a> {
     }
 
     /// States one condition.
-    pub fn set(&mut self, type_: &str, so: bool, reason: Reason, message: impl Into<String>) {
-        let status = match so {
+    pub fn set(
+        &mut self,
+        type_: &str,
+        is_true_now: bool,
+        reason: Reason,
+        message: impl Into<String>,
+    ) {
+        let status = match is_true_now {
             true => ConditionStatus::True,
             false => ConditionStatus::False,
         };
@@ -69,7 +75,7 @@ impl<'a> Conditions<'a> {
         let since = match before {
             Some(old) if old.status == status => old.last_transition_time.clone(),
             // The API's times have whole seconds.
-            _ => stamp(self.now),
+            _ => format_timestamp(self.now),
         };
         self.after.retain(|condition| condition.type_ != type_);
         self.after.push(Condition {
@@ -134,7 +140,7 @@ impl<'a> Conditions<'a> {
 /// quote tenants, name servers and containers.
 pub fn sanitize(text: &str, bytes_max: usize) -> String {
     // A name that somebody wrote may be a key in the wrong place.
-    escape(&keys::hide(text), bytes_max)
+    escape(&keys::redact_keys(text), bytes_max)
 }
 
 /// Escapes what is not printable, and cuts the result to `bytes_max`. Public keys in DNS records
@@ -148,20 +154,20 @@ pub fn escape(text: &str, bytes_max: usize) -> String {
             safe.extend(c.escape_debug());
         }
         if safe.len() > bytes_max {
-            safe.truncate(safe.floor_char_boundary(bytes_max - CUT.len()));
-            return safe + CUT;
+            safe.truncate(safe.floor_char_boundary(bytes_max - ELLIPSIS.len()));
+            return safe + ELLIPSIS;
         }
     }
     safe
 }
 
 /// Whether a condition was set with this text.
-pub fn says(condition: &Condition, text: &str) -> bool {
+pub fn has_message(condition: &Condition, text: &str) -> bool {
     condition.message == sanitize(text, MESSAGE_BYTES_MAX)
 }
 
 /// A time as the API has it: whole seconds.
-pub fn stamp(time: Timestamp) -> String {
+pub fn format_timestamp(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
@@ -211,7 +217,7 @@ mod tests {
             let mut conditions = Conditions::new(&[], Some(1), at(0));
             conditions.set("Ready", false, Reason::Invalid, text);
             let condition = conditions.finish(&[]).remove(0);
-            assert!(says(&condition, text));
+            assert!(has_message(&condition, text));
             condition.message
         };
         assert_eq!(
@@ -222,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_is_cut_between_two_characters_and_says_so() {
+    fn long_text_is_truncated_at_a_char_boundary() {
         assert_eq!(sanitize("12345678", 8), "12345678");
         assert_eq!(sanitize("123456789", 8), "12345…");
         assert_eq!(sanitize("12\u{1F4EE}\u{1F4EE}", 8), "12…");

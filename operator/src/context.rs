@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use dns::Authorities;
+use dns::AuthoritativeResolver;
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Client, Resource};
 use proto::Role;
 use proto::client::{ClientConfig, QueueClient};
-use proto::pki::{self, Pair};
+use proto::pki::{self, CertificateAndKey};
 use proto::tls::NodeTls;
 use resource::{AddressScope, address_scope};
 use tokio::time::Instant;
@@ -24,9 +24,9 @@ use crate::index::Index;
 use crate::names;
 
 /// The operator's own certificates live so long, and are made anew at half of it.
-const OWN_CERTIFICATE: Duration = Duration::from_secs(24 * 60 * 60);
+const CLIENT_CERT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The API server takes no event whose note is longer, octets (events.k8s.io/v1).
-const NOTE_OCTETS_MAX: usize = 1024;
+const NOTE_BYTES_MAX: usize = 1024;
 /// Lists of resolvers whose clients are kept. Each edit of `dns.resolvers` adds one.
 const RESOLVER_LISTS_MAX: usize = 256;
 
@@ -45,13 +45,13 @@ pub struct Context {
     /// Writes events.
     recorder: Recorder,
     /// Where the operator's own certificates lie, a directory for each cluster.
-    state: PathBuf,
-    queues: Mutex<HashMap<String, Known>>,
+    state_dir: PathBuf,
+    queues: Mutex<HashMap<String, CachedQueueClient>>,
     /// All RelayDomains and signing keys.
     pub index: Index,
     caches: Caches,
     /// By the resolvers that a cluster names.
-    authorities: Mutex<HashMap<Vec<String>, Arc<Authorities>>>,
+    authorities: Mutex<HashMap<Vec<String>, Arc<AuthoritativeResolver>>>,
 }
 
 /// At most one value of each type. There are only a few, so a list is enough.
@@ -71,11 +71,11 @@ impl Caches {
 }
 
 /// A queue that was asked before.
-struct Known {
+struct CachedQueueClient {
     client: QueueClient,
     ca: String,
     address: String,
-    made: Instant,
+    created: Instant,
 }
 
 impl Context {
@@ -96,7 +96,7 @@ impl Context {
             test_clock,
             backoff: Backoff::default(),
             recorder,
-            state,
+            state_dir: state,
             queues: Mutex::new(HashMap::new()),
             index,
             caches: Caches::default(),
@@ -111,7 +111,7 @@ impl Context {
     }
 
     /// Who asks the DNS for a cluster: by the resolvers that it names, else by the system's.
-    pub fn authorities(&self, resolvers: &[String]) -> Result<Arc<Authorities>, Error> {
+    pub fn authorities(&self, resolvers: &[String]) -> Result<Arc<AuthoritativeResolver>, Error> {
         let mut known = self
             .authorities
             .lock()
@@ -125,8 +125,8 @@ impl Context {
             .collect();
         let parsed = parsed.map_err(Error::Refused)?;
         let made = match parsed.is_empty() {
-            true => Ok(Authorities::system()),
-            false => Authorities::with_name_servers(&parsed),
+            true => Ok(AuthoritativeResolver::system()),
+            false => AuthoritativeResolver::with_name_servers(&parsed),
         };
         let made = made.map_err(|error| Error::Dns(error.to_string()))?;
         let made = Arc::new(made.restricted_to(may_be_name_server));
@@ -143,19 +143,19 @@ impl Context {
         namespace: &str,
         cluster: &str,
         address: &str,
-        ca: &Pair,
+        ca: &CertificateAndKey,
     ) -> Result<QueueClient, Error> {
         let key = names::trust_domain(namespace, cluster);
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
-        let good = |known: &&Known| {
+        let good = |known: &&CachedQueueClient| {
             known.ca == ca.certificate
                 && known.address == address
-                && known.made.elapsed() < OWN_CERTIFICATE / 2
+                && known.created.elapsed() < CLIENT_CERT_LIFETIME / 2
         };
         if let Some(known) = queues.get(&key).filter(good) {
             return Ok(known.client.clone());
         }
-        let dir = self.state.join(&key);
+        let dir = self.state_dir.join(&key);
         let problem = |error: std::io::Error| {
             Error::Queue(format!("cannot write {}: {error}", dir.display()))
         };
@@ -171,7 +171,7 @@ impl Context {
             Role::Operator,
             "operator",
             SystemTime::now(),
-            OWN_CERTIFICATE,
+            CLIENT_CERT_LIFETIME,
         )?;
         for (file, text) in [
             (pki::CA_CERTIFICATE, &ca.certificate),
@@ -186,18 +186,18 @@ impl Context {
             tls: Arc::new(tls),
             name: "operator".into(),
         });
-        let known = Known {
+        let known = CachedQueueClient {
             client: client.clone(),
             ca: ca.certificate.clone(),
             address: address.to_owned(),
-            made: Instant::now(),
+            created: Instant::now(),
         };
         queues.insert(key, known);
         Ok(client)
     }
 
     /// Tells people what was done, in the object's events.
-    pub async fn tell<K: Resource<DynamicType = ()>>(
+    pub async fn info<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         reason: &str,
@@ -226,7 +226,7 @@ impl Context {
         let event = Event {
             type_,
             reason: reason.into(),
-            note: Some(sanitize(&note, NOTE_OCTETS_MAX)),
+            note: Some(sanitize(&note, NOTE_BYTES_MAX)),
             action: reason.into(),
             secondary: None,
         };

@@ -15,91 +15,101 @@ use resource::{
 };
 use serde_json::json;
 
-use crate::conditions::{Conditions, Reason, escape, find, is_true, says};
+use crate::conditions::{Conditions, Reason, escape, find, has_message, is_true};
 use crate::config::cluster_of;
 use crate::context::Context;
 use crate::error::Error;
 use crate::ssa::{self, Controller};
-use crate::{dkim_key, lookup, place};
+use crate::{dkim_key, lookup, namespace_and_name};
 
 /// What waits for another controller, or for a person, looks again so soon.
-const SOON: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Domains that are looked at again in a second, all of them together, at most: each look asks the API server for some six objects
 /// and name servers for two records. A thousand whose records nobody published yet would else take all turns of the controller,
 /// which gives them in no order, and some got none for as long as it went on.
-const LOOKS_PER_SECOND: u32 = 10;
+const RECONCILES_PER_SECOND: u32 = 10;
 /// Nothing is to be done.
-const AT_REST: Duration = Duration::from_secs(600);
+const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Domains of one namespace that are reconciled at once. Its name servers decide how long each
 /// takes, so some of the controller's turns must remain for other namespaces.
-pub const NAMESPACE_TURNS_MAX: usize = 48;
+pub const NAMESPACE_CONCURRENCY: usize = 48;
 /// The least pause of a domain that found its namespace's turns taken.
-const TURN_PAUSE: Duration = Duration::from_millis(500);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The reconciles under way, counted by namespace as references to one value.
 #[derive(Default)]
-struct Turns(Mutex<HashMap<String, Arc<()>>>);
+struct NamespaceLimiter(Mutex<HashMap<String, Arc<()>>>);
 
-impl Turns {
+impl NamespaceLimiter {
     /// Takes a turn, which ends when it is dropped.
     fn take(&self, namespace: &str) -> Option<Arc<()>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, turns| Arc::strong_count(turns) > 1);
         let turns = all.entry(namespace.to_owned()).or_default();
-        (Arc::strong_count(turns) <= NAMESPACE_TURNS_MAX).then(|| turns.clone())
+        (Arc::strong_count(turns) <= NAMESPACE_CONCURRENCY).then(|| turns.clone())
     }
 }
 
 /// Brings one domain a step on.
 pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Result<Action, Error> {
-    let Some(_turn) = context.cache::<Turns>().take(place(&*domain)?.0) else {
+    let Some(_turn) = context
+        .cache::<NamespaceLimiter>()
+        .take(namespace_and_name(&*domain)?.0)
+    else {
         // Spread out, so that they keep the free turns busy and do not all return together.
-        let spread = share(context.index.domains.len()) / LOOKS_PER_SECOND;
-        return Ok(Action::requeue(TURN_PAUSE + spread.mul_f64(rand::random())));
+        let spread = min_resync_interval(context.index.domains.len()) / RECONCILES_PER_SECOND;
+        return Ok(Action::requeue(
+            BUSY_RETRY_DELAY + spread.mul_f64(rand::random()),
+        ));
     };
     let (home, cluster) = cluster_of(&domain);
     let Some(cluster) = lookup::cluster(&context.client, &home, &cluster).await? else {
-        refuse(&context, &domain, (&home, &cluster)).await?;
-        return Ok(Action::requeue(SOON));
+        report_missing_cluster(&context, &domain, (&home, &cluster)).await?;
+        return Ok(Action::requeue(RETRY_INTERVAL));
     };
     if cluster.spec.paused || domain.metadata.deletion_timestamp.is_some() {
-        return Ok(Action::requeue(AT_REST));
+        return Ok(Action::requeue(IDLE_INTERVAL));
     }
-    let proven = ownership(&context, &domain, &cluster).await?;
-    let pause = dkim_key::bring_on(&context, &domain, &cluster).await?;
-    let pause = if proven { pause } else { pause.min(SOON) };
+    let proven = verify_ownership(&context, &domain, &cluster).await?;
+    let pause = dkim_key::reconcile_keys(&context, &domain, &cluster).await?;
+    let pause = if proven {
+        pause
+    } else {
+        pause.min(RETRY_INTERVAL)
+    };
     Ok(Action::requeue(
-        pause.max(share(context.index.domains.len())),
+        pause.max(min_resync_interval(context.index.domains.len())),
     ))
 }
 
 /// The pause that each of so many domains takes between two looks of its own; a change is looked at at once.
-fn share(domains: usize) -> Duration {
+fn min_resync_interval(domains: usize) -> Duration {
     let domains = u32::try_from(domains).unwrap_or(u32::MAX);
-    Duration::from_secs(1).saturating_mul(domains) / LOOKS_PER_SECOND
+    Duration::from_secs(1).saturating_mul(domains) / RECONCILES_PER_SECOND
 }
 
 /// A domain of no cluster is judged by nobody.
-async fn refuse(
+async fn report_missing_cluster(
     context: &Context,
     domain: &RelayDomain,
     cluster: (&str, &str),
 ) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
     let generation = domain.metadata.generation;
-    let Some(conditions) = without_cluster(&before.conditions, generation, cluster) else {
+    let Some(conditions) = missing_cluster_conditions(&before.conditions, generation, cluster)
+    else {
         return Ok(());
     };
     let status = json!({"observedGeneration": generation, "conditions": conditions});
-    let (namespace, name) = place(domain)?;
+    let (namespace, name) = namespace_and_name(domain)?;
     let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
     // In the name of who judges: it writes the same fields once there is a cluster.
     Ok(ssa::apply_status(&api, Controller::Config, name, &status).await?)
 }
 
 /// What is said of an object whose RelayCluster, by namespace and name, is not there; `None`: it stands there already.
-pub fn without_cluster(
+pub fn missing_cluster_conditions(
     before: &[Condition],
     generation: Option<i64>,
     (home, cluster): (&str, &str),
@@ -107,7 +117,7 @@ pub fn without_cluster(
     let text = format!(
         "there is no RelayCluster {home}/{cluster}: apply one, or name another in clusterRef"
     );
-    if find(before, "Accepted").is_some_and(|old| says(old, &text)) {
+    if find(before, "Accepted").is_some_and(|old| has_message(old, &text)) {
         return None;
     }
     let mut conditions = Conditions::new(before, generation, Timestamp::now());
@@ -119,7 +129,7 @@ pub fn without_cluster(
 
 /// Looks for the record by which the domain's owner agrees; says whether nothing is missing. What was seen once stays: no
 /// time-out, and no hand that tidies a zone, takes a domain's mail away. A claim ends with its RelayDomain.
-async fn ownership(
+async fn verify_ownership(
     context: &Context,
     domain: &RelayDomain,
     cluster: &RelayCluster,
@@ -131,11 +141,11 @@ async fn ownership(
         Timestamp::now(),
     );
     // Nobody owns every domain.
-    let asked = cluster.spec.access.ownership() == DomainOwnership::DNS
+    let required = cluster.spec.access.ownership() == DomainOwnership::DNS
         && domain.spec.domain != EVERY_DOMAIN;
-    let said = is_true(&before.conditions, "OwnershipVerified");
+    let was_verified = is_true(&before.conditions, "OwnershipVerified");
     let mut record = None;
-    if !asked {
+    if !required {
         if find(&before.conditions, "OwnershipVerified").is_none() {
             return Ok(true);
         }
@@ -156,12 +166,12 @@ async fn ownership(
         let (Some(id), true) = (id, admitted) else {
             return Ok(false);
         };
-        let (namespace, _) = place(domain)?;
+        let (namespace, _) = namespace_and_name(domain)?;
         let value = challenge(id.as_bytes(), namespace, &domain.spec.domain);
         let name = format!("{CHALLENGE_LABEL}.{}", apex(&domain.spec.domain));
-        let (state, observed) = match said {
+        let (state, observed) = match was_verified {
             true => (DnsState::Present, Vec::new()),
-            false => look(context, cluster, &name, &value).await?,
+            false => check_ownership_record(context, cluster, &name, &value).await?,
         };
         match state {
             DnsState::Present => conditions.set(
@@ -190,7 +200,7 @@ async fn ownership(
             state,
         });
     }
-    let proven = !asked || conditions.is("OwnershipVerified");
+    let proven = !required || conditions.is("OwnershipVerified");
     let records: Vec<&DnsRecord> = record.iter().collect();
     let value = record.as_ref().and_then(|record| record.values.first());
     let status = ssa::without_nulls(json!({
@@ -213,14 +223,14 @@ async fn ownership(
         "dnsRecords": old,
     }));
     if mine != status {
-        let (namespace, name) = place(domain)?;
+        let (namespace, name) = namespace_and_name(domain)?;
         let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
         ssa::apply_status(&api, Controller::Domain, name, &status).await?;
     }
     Ok(proven)
 }
 
-async fn look(
+async fn check_ownership_record(
     context: &Context,
     cluster: &RelayCluster,
     name: &str,
@@ -252,17 +262,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_domains_are_looked_at_as_soon_as_they_ask_and_many_take_turns() {
-        assert!(share(10) <= Duration::from_secs(1));
-        assert_eq!(share(1_000), Duration::from_secs(100));
-        assert!(share(usize::MAX) > share(1_000));
+    fn resync_interval_grows_with_domain_count() {
+        assert!(min_resync_interval(10) <= Duration::from_secs(1));
+        assert_eq!(min_resync_interval(1_000), Duration::from_secs(100));
+        assert!(min_resync_interval(usize::MAX) > min_resync_interval(1_000));
     }
 
     #[test]
-    fn a_namespace_cannot_take_all_turns() {
-        let turns = Turns::default();
+    fn namespace_concurrency_is_limited() {
+        let turns = NamespaceLimiter::default();
         let mut taken: Vec<_> = (0..100).filter_map(|_| turns.take("slow")).collect();
-        assert_eq!(taken.len(), NAMESPACE_TURNS_MAX);
+        assert_eq!(taken.len(), NAMESPACE_CONCURRENCY);
         assert!(turns.take("shop").is_some());
         taken.pop();
         assert!(turns.take("slow").is_some());

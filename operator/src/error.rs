@@ -40,26 +40,28 @@ pub enum Error {
 }
 
 /// The first pause after an error.
-const FIRST: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The longest one.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How often each object failed in a row: pauses double.
 #[derive(Debug, Default)]
 pub struct Backoff(Mutex<HashMap<String, u32>>);
 
 impl Backoff {
-    /// It failed: how long to wait. `chance`, from 0 to 1, spreads those that failed together.
-    pub fn failed(&self, object: &str, chance: f64) -> Duration {
+    /// It failed: how long to wait. `jitter`, from 0 to 1, spreads those that failed together.
+    pub fn failed(&self, object: &str, jitter: f64) -> Duration {
         let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = failures.entry(object.to_owned()).or_default();
-        let pause = FIRST.saturating_mul(1 << (*count).min(6)).min(LONGEST);
+        let pause = INITIAL_BACKOFF
+            .saturating_mul(1 << (*count).min(6))
+            .min(MAX_BACKOFF);
         *count = count.saturating_add(1);
-        pause.mul_f64(0.75 + chance / 2.0)
+        pause.mul_f64(0.75 + jitter / 2.0)
     }
 
     /// It worked.
-    pub fn worked(&self, object: &str) {
+    pub fn reset(&self, object: &str) {
         let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         failures.remove(object);
     }
@@ -70,15 +72,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_a_minute_and_begin_anew_after_a_success() {
+    fn backoff_doubles_up_to_a_minute_and_resets_on_success() {
         let backoff = Backoff::default();
         let mut pauses = Vec::new();
         for _ in 0..8 {
             pauses.push(backoff.failed("a", 0.5).as_secs());
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
-        backoff.worked("a");
-        assert_eq!(backoff.failed("a", 0.5), FIRST);
+        backoff.reset("a");
+        assert_eq!(backoff.failed("a", 0.5), INITIAL_BACKOFF);
         assert!(backoff.failed("b", 1.0) > backoff.failed("c", 0.0));
     }
 }

@@ -9,9 +9,9 @@ use std::process::exit;
 /// once of each and comes on all the same.
 const VARIABLE: &str = "POSTROAD_FAIL_POINTS";
 /// After which writes it ended, a line each. It lasts as long as the pod; of the process that ended the kubelet may forget all at once.
-const NOTES: &str = "/run/postroad/died-after";
+const LOG_FILE: &str = "/run/postroad/died-after";
 /// How the process ends then: nothing else of it ends so.
-const STATUS: i32 = 86;
+const EXIT_CODE: i32 = 86;
 
 /// Ends the process if it is to end after this write, which changed something.
 pub fn after(write: &str) {
@@ -20,10 +20,10 @@ pub fn after(write: &str) {
     };
     if named == "all" || named.split(',').any(|name| name == write) {
         tracing::error!("fail point: the operator ends after {write}");
-        let notes = OpenOptions::new().create(true).append(true).open(NOTES);
+        let notes = OpenOptions::new().create(true).append(true).open(LOG_FILE);
         if let Err(error) = notes.and_then(|mut notes| writeln!(notes, "{write}")) {
-            tracing::error!("{NOTES}: {error}");
+            tracing::error!("{LOG_FILE}: {error}");
         }
-        exit(STATUS);
+        exit(EXIT_CODE);
     }
 }

@@ -1,19 +1,22 @@
 //! What a relay is called in the world, and what it costs to have no name.
 
-use resource::{DeliveryPool, Names, RelayCluster, parse_hostname};
+use resource::{DeliveryPool, HostnameCandidates, RelayCluster, parse_hostname};
 
 use crate::conditions::Reason;
 
 /// What the condition `HostnameQualified` says of a cluster with these pools.
-pub fn judge(cluster: &RelayCluster, delivery: &[DeliveryPool]) -> (bool, Reason, String) {
+pub fn hostname_condition(
+    cluster: &RelayCluster,
+    delivery: &[DeliveryPool],
+) -> (bool, Reason, String) {
     let written = cluster.spec.hostname.as_deref().unwrap_or_default();
     let cluster = match parse_hostname(written) {
         Ok(name) => name,
         Err(text) => return (false, Reason::Invalid, format!("spec.hostname: {text}")),
     };
-    let names = Names {
+    let names = HostnameCandidates {
         cluster: cluster.as_deref(),
-        ..Names::default()
+        ..HostnameCandidates::default()
     };
     let hostname = names.decide();
     if hostname.qualified {
@@ -22,7 +25,7 @@ pub fn judge(cluster: &RelayCluster, delivery: &[DeliveryPool]) -> (bool, Reason
     }
     let unnamed = delivery.iter().any(|pool| {
         let pool = pool.spec.egress.hostname.as_deref();
-        !Names { pool, ..names }.decide().qualified
+        !HostnameCandidates { pool, ..names }.decide().qualified
     });
     let hello = match unnamed {
         true => "EHLO says the address of a pod, for which some servers refuse mail, and ",
@@ -41,7 +44,7 @@ mod tests {
 
     use super::*;
 
-    fn said(hostname: Option<&str>, pools: &[Option<&str>]) -> (bool, Reason, String) {
+    fn condition_for(hostname: Option<&str>, pools: &[Option<&str>]) -> (bool, Reason, String) {
         let spec = RelayClusterSpec {
             hostname: hostname.map(Into::into),
             ..RelayClusterSpec::default()
@@ -52,25 +55,25 @@ mod tests {
             DeliveryPool::new("out", spec)
         };
         let pools: Vec<DeliveryPool> = pools.iter().map(pool).collect();
-        judge(&RelayCluster::new("postroad", spec), &pools)
+        hostname_condition(&RelayCluster::new("postroad", spec), &pools)
     }
 
     #[test]
-    fn a_cluster_without_a_name_says_what_that_costs() {
-        let (good, reason, text) = said(Some("Mail.Example.org."), &[None]);
+    fn missing_hostname_message_explains_consequences() {
+        let (good, reason, text) = condition_for(Some("Mail.Example.org."), &[None]);
         assert_eq!((good, reason), (true, Reason::AsDeclared));
         assert_eq!(text, "the relay is called mail.example.org");
         for name in [None, Some(""), Some("relay"), Some("relay.mail.svc")] {
-            let (good, reason, text) = said(name, &[None]);
+            let (good, reason, text) = condition_for(name, &[None]);
             assert_eq!((good, reason), (false, Reason::HostnameMissing), "{name:?}");
             assert!(
                 text.contains("EHLO") && text.contains("reports come from"),
                 "{text}"
             );
         }
-        let (good, _, text) = said(None, &[Some("out.example.org")]);
+        let (good, _, text) = condition_for(None, &[Some("out.example.org")]);
         assert!(!good && !text.contains("EHLO"), "{text}");
-        let (good, reason, text) = said(Some("192.0.2.1"), &[]);
+        let (good, reason, text) = condition_for(Some("192.0.2.1"), &[]);
         assert_eq!((good, reason), (false, Reason::Invalid));
         assert!(
             text.starts_with("spec.hostname: `192.0.2.1` is an address"),

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 /// How often a kind is looked for that is not there yet.
-const LOOK_AGAIN: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
+const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
 
 /// Fails, with what to do, when the kinds are not there.
 pub async fn check(clusters: &Api<RelayCluster>) -> anyhow::Result<()> {
@@ -29,8 +29,8 @@ pub trait Kind:
 impl<K: kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug> Kind for K {}
 
 /// The API of a kind, if the API server has it. An operator that was upgraded without its CRDs works without the kind.
-pub async fn if_known<K: Kind>(api: Api<K>) -> Option<Api<K>> {
-    let knows = knows(&api).await;
+pub async fn if_installed<K: Kind>(api: Api<K>) -> Option<Api<K>> {
+    let knows = is_installed(&api).await;
     if !knows {
         tracing::warn!(
             "the API server does not know {}, or does not let this account list it, so objects of that kind have no effect; install the \
@@ -41,7 +41,7 @@ pub async fn if_known<K: Kind>(api: Api<K>) -> Option<Api<K>> {
     knows.then_some(api)
 }
 
-async fn knows<K: Kind>(api: &Api<K>) -> bool {
+async fn is_installed<K: Kind>(api: &Api<K>) -> bool {
     match api.list(&ListParams::default().limit(1)).await {
         Err(kube::Error::Api(status)) => ![403, 404].contains(&status.code),
         _ => true,
@@ -50,11 +50,11 @@ async fn knows<K: Kind>(api: &Api<K>) -> bool {
 
 /// Ends the program in order once the kind is there: Kubernetes starts it again, and then it watches the kind. An upgrade may bring
 /// the kind a moment after the operator.
-pub async fn end_when_known<K: Kind>(api: &Api<K>, stop: &CancellationToken) {
+pub async fn restart_when_installed<K: Kind>(api: &Api<K>, stop: &CancellationToken) {
     let come = async {
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
-            if knows(api).await {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if is_installed(api).await {
                 return;
             }
         }
@@ -82,9 +82,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_operator_starts_again_when_accounts_come_after_it() {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let count = asked.clone();
+    async fn operator_restarts_when_account_crd_appears() {
+        let requests = Arc::new(AtomicUsize::new(0));
+        let count = requests.clone();
         let list = move || async move {
             let none = json!({"metadata": {}, "items": []});
             match count.fetch_add(1, Ordering::Relaxed) {
@@ -101,8 +101,8 @@ mod tests {
             Api::<resource::SubmissionAccount>::all(client),
             CancellationToken::new(),
         );
-        assert!(if_known(accounts.clone()).await.is_none());
-        end_when_known(&accounts, &stop).await;
-        assert!(stop.is_cancelled() && asked.load(Ordering::Relaxed) == 4);
+        assert!(if_installed(accounts.clone()).await.is_none());
+        restart_when_installed(&accounts, &stop).await;
+        assert!(stop.is_cancelled() && requests.load(Ordering::Relaxed) == 4);
     }
 }

@@ -25,7 +25,7 @@ fn name(watched: Option<&str>) -> String {
 }
 
 /// Others take over when the record has not changed for this long.
-const DURATION: Duration = Duration::from_secs(15);
+const LEASE_DURATION: Duration = Duration::from_secs(15);
 /// The holder stops when it could not renew for this long: before anyone may take over.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 /// How often the holder renews.
@@ -35,12 +35,12 @@ const RETRY_EVERY: Duration = Duration::from_secs(2);
 /// A request that takes longer is as good as lost: another try must fit into the deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-const _: () = assert!(RENEW_DEADLINE.as_secs() < DURATION.as_secs());
+const _: () = assert!(RENEW_DEADLINE.as_secs() < LEASE_DURATION.as_secs());
 const _: () = assert!(RENEW_EVERY.as_secs() + REQUEST_TIMEOUT.as_secs() < RENEW_DEADLINE.as_secs());
 
 /// The Lease as it was read, and since when it reads like that.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObservedLease {
     /// Who holds it; empty: given up.
     holder: String,
     /// Changes with every write.
@@ -53,7 +53,7 @@ pub struct Seen {
 
 /// What to do about the Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum LeaseAction {
     /// Write our name: it is free, or its holder is silent.
     Acquire,
     /// Write again: it is ours.
@@ -63,25 +63,25 @@ pub enum Next {
 }
 
 /// Decides on the record that was seen last; `None`: there is none yet.
-pub fn decide(seen: Option<&Seen>, me: &str, now: Instant) -> Next {
+pub fn decide(seen: Option<&ObservedLease>, me: &str, now: Instant) -> LeaseAction {
     match seen {
-        None => Next::Acquire,
-        Some(seen) if seen.holder == me => Next::Renew,
-        Some(seen) if seen.holder.is_empty() => Next::Acquire,
-        Some(seen) if now.duration_since(seen.since) > seen.duration => Next::Acquire,
-        Some(_) => Next::Wait,
+        None => LeaseAction::Acquire,
+        Some(seen) if seen.holder == me => LeaseAction::Renew,
+        Some(seen) if seen.holder.is_empty() => LeaseAction::Acquire,
+        Some(seen) if now.duration_since(seen.since) > seen.duration => LeaseAction::Acquire,
+        Some(_) => LeaseAction::Wait,
     }
 }
 
 /// Waits until this replica leads; false when the election ended before. What the channel lends must not outlive this
 /// function: while it is held, the election cannot write, and so not renew.
-pub async fn won(leading: &mut watch::Receiver<bool>) -> bool {
+pub async fn wait_for_leadership(leading: &mut watch::Receiver<bool>) -> bool {
     leading.wait_for(|leads| *leads).await.is_ok()
 }
 
 /// Why this replica must not work any more.
 #[derive(Debug, thiserror::Error)]
-pub enum Lost {
+pub enum LeadershipLost {
     /// No write came through in time; somebody else may take over soon.
     #[error(
         "its Lease could not be renewed for {RENEW_DEADLINE:?}: {0}; another replica takes over, this one starts again"
@@ -99,7 +99,7 @@ pub struct Election {
     api: Api<Lease>,
     name: String,
     me: String,
-    seen: Option<Seen>,
+    seen: Option<ObservedLease>,
     /// When our last write came through.
     renewed: Option<Instant>,
 }
@@ -122,7 +122,7 @@ impl Election {
         mut self,
         leading: watch::Sender<bool>,
         stop: CancellationToken,
-    ) -> Result<(), Lost> {
+    ) -> Result<(), LeadershipLost> {
         loop {
             let step = tokio::select! {
                 step = tokio::time::timeout(REQUEST_TIMEOUT, self.step()) => step,
@@ -162,18 +162,18 @@ impl Election {
     }
 
     /// Fails when this replica led and must not any more.
-    fn check(&self, problem: Option<&str>) -> Result<(), Lost> {
+    fn check(&self, problem: Option<&str>) -> Result<(), LeadershipLost> {
         let Some(renewed) = self.renewed else {
             return Ok(());
         };
         if let Some(seen) = &self.seen
             && seen.holder != self.me
         {
-            return Err(Lost::Taken(seen.holder.clone()));
+            return Err(LeadershipLost::Taken(seen.holder.clone()));
         }
         if renewed.elapsed() > RENEW_DEADLINE {
             let problem = problem.unwrap_or("the process stood still");
-            return Err(Lost::Silent(problem.into()));
+            return Err(LeadershipLost::Silent(problem.into()));
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Election {
     async fn step(&mut self) -> kube::Result<()> {
         let found = self.api.get_opt(&self.name).await?;
         self.observe(found.as_ref());
-        if decide(self.seen.as_ref(), &self.me, Instant::now()) == Next::Wait {
+        if decide(self.seen.as_ref(), &self.me, Instant::now()) == LeaseAction::Wait {
             return Ok(());
         }
         // By the time of sending: what is later than that is not known.
@@ -227,7 +227,7 @@ impl Election {
         }
         let spec = lease.spec.clone().unwrap_or_default();
         let seconds = spec.lease_duration_seconds.unwrap_or_default();
-        self.seen = Some(Seen {
+        self.seen = Some(ObservedLease {
             holder: spec.holder_identity.unwrap_or_default(),
             version,
             duration: Duration::from_secs(u64::try_from(seconds).unwrap_or_default()),
@@ -285,7 +285,7 @@ fn record(name: &str, me: &str, before: Option<&Lease>) -> Lease {
     let changes = old.lease_transitions.unwrap_or_default();
     let spec = LeaseSpec {
         holder_identity: Some(me.into()),
-        lease_duration_seconds: Some(DURATION.as_secs() as i32),
+        lease_duration_seconds: Some(LEASE_DURATION.as_secs() as i32),
         acquire_time: if ours {
             old.acquire_time
         } else {
@@ -316,30 +316,42 @@ fn record(name: &str, me: &str, before: Option<&Lease>) -> Lease {
 mod tests {
     use super::*;
 
-    fn seen(holder: &str, since: Instant) -> Seen {
-        Seen {
+    fn seen(holder: &str, since: Instant) -> ObservedLease {
+        ObservedLease {
             holder: holder.into(),
             version: "1".into(),
-            duration: DURATION,
+            duration: LEASE_DURATION,
             since,
         }
     }
 
     #[test]
-    fn a_lease_is_taken_only_when_free_ours_or_silent_for_its_whole_duration() {
+    fn lease_is_taken_only_when_free_or_expired() {
         let start = Instant::now();
-        let later = start + DURATION;
-        assert_eq!(decide(None, "a", start), Next::Acquire);
-        assert_eq!(decide(Some(&seen("", start)), "a", start), Next::Acquire);
-        assert_eq!(decide(Some(&seen("a", start)), "a", later), Next::Renew);
-        assert_eq!(decide(Some(&seen("b", start)), "a", later), Next::Wait);
+        let later = start + LEASE_DURATION;
+        assert_eq!(decide(None, "a", start), LeaseAction::Acquire);
+        assert_eq!(
+            decide(Some(&seen("", start)), "a", start),
+            LeaseAction::Acquire
+        );
+        assert_eq!(
+            decide(Some(&seen("a", start)), "a", later),
+            LeaseAction::Renew
+        );
+        assert_eq!(
+            decide(Some(&seen("b", start)), "a", later),
+            LeaseAction::Wait
+        );
         let silent = later + Duration::from_millis(1);
-        assert_eq!(decide(Some(&seen("b", start)), "a", silent), Next::Acquire);
+        assert_eq!(
+            decide(Some(&seen("b", start)), "a", silent),
+            LeaseAction::Acquire
+        );
     }
 
     /// An operator of one namespace made the Lease of the others, never found its own, and led for ten seconds in its life.
     #[test]
-    fn a_lease_that_is_made_is_the_one_that_is_read() {
+    fn created_lease_uses_the_namespaced_name() {
         let mine = name(Some("mail"));
         let made = record(&mine, "a", None);
         assert_eq!(made.metadata.name.as_deref(), Some("postroad-leader-mail"));
@@ -349,10 +361,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_won_holds_up_no_renewal() {
+    async fn waiting_for_leadership_does_not_block_renewal() {
         let (election, mut leading) = watch::channel(false);
         election.send_replace(true);
-        assert!(won(&mut leading).await);
+        assert!(wait_for_leadership(&mut leading).await);
         // On a thread of its own: a lock that is held would stop the test as well.
         let renewed = std::thread::spawn(move || election.send_replace(true));
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -95,7 +95,10 @@ async fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // Errors quote what they do not understand, which may be a key.
-            eprintln!("postroad-operator: {}", keys::hide(&format!("{error:#}")));
+            eprintln!(
+                "postroad-operator: {}",
+                keys::redact_keys(&format!("{error:#}"))
+            );
             ExitCode::FAILURE
         }
     }
@@ -144,7 +147,7 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     let work = async {
         tokio::select! {
             () = stop.cancelled() => Ok(()),
-            won = lease::won(&mut leads) => match won {
+            won = lease::wait_for_leadership(&mut leads) => match won {
                 true => {
                     let with = |index| Context::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
                     controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
@@ -157,7 +160,7 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     tokio::select! {
         outcome = work => outcome?,
         // Whoever loses the Lease stops at once, whatever is under way.
-        lost = wait(election.abort_handle(), idle.clone()) => lost,
+        lost = wait_for_election_end(election.abort_handle(), idle.clone()) => lost,
     }
     idle.cancel();
     election.await.context("the election panicked")??;
@@ -165,14 +168,14 @@ async fn run(settings: Run) -> anyhow::Result<()> {
 }
 
 /// Until the election ended by itself.
-async fn wait(election: tokio::task::AbortHandle, idle: CancellationToken) {
+async fn wait_for_election_end(election: tokio::task::AbortHandle, idle: CancellationToken) {
     while !election.is_finished() && !idle.is_cancelled() {
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
 }
 
 /// Namespace and name of an object that came from the API server.
-pub fn place<K: Resource>(object: &K) -> Result<(&str, &str), Error> {
+pub fn namespace_and_name<K: Resource>(object: &K) -> Result<(&str, &str), Error> {
     let meta = object.meta();
     match (meta.namespace.as_deref(), meta.name.as_deref()) {
         (Some(namespace), Some(name)) => Ok((namespace, name)),

@@ -170,7 +170,7 @@ impl PoolName {
     }
 
     /// Chooses the pods of all pools of this kind in its cluster.
-    pub fn of_cluster(&self) -> String {
+    pub fn cluster_selector(&self) -> String {
         let component = self.component.as_str();
         let cluster = &self.cluster;
         format!("app.kubernetes.io/component={component},{CLUSTER}={cluster}")
@@ -255,7 +255,7 @@ pub fn issued_secret(object: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_digest_is_what_every_implementation_of_xxh3_says() {
+    fn digest_matches_xxh3_reference_value() {
         assert_eq!(super::digest(""), "2d06800538d394c2");
     }
 }

@@ -75,7 +75,7 @@ fn policy(name: &PoolName, owners: &Value, listeners: &[u16]) -> Value {
 mod tests {
     use super::*;
 
-    fn of(component: Component, listeners: &[u16]) -> Value {
+    fn policy_for(component: Component, listeners: &[u16]) -> Value {
         let name = PoolName {
             namespace: "mail".into(),
             cluster: "postroad".into(),
@@ -95,13 +95,13 @@ mod tests {
     }
 
     #[test]
-    fn only_listeners_and_health_are_open_and_peers_are_only_the_pools_own() {
+    fn only_listener_and_admin_ports_are_public() {
         assert_eq!(
-            open(&of(Component::Edge, &[2525, 2965])),
+            open(&policy_for(Component::Edge, &[2525, 2965])),
             [9090, 2525, 2965]
         );
-        assert_eq!(open(&of(Component::Delivery, &[])), [9090]);
-        let queue = of(Component::Queue, &[]);
+        assert_eq!(open(&policy_for(Component::Delivery, &[])), [9090]);
+        let queue = policy_for(Component::Queue, &[]);
         assert_eq!(open(&queue), [9090]);
         let peer = &queue["spec"]["ingress"][2];
         assert_eq!(peer["ports"][0]["port"], 7101);

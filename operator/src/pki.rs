@@ -3,17 +3,17 @@
 //! `internal_ca` creates and rotates the CA. A node's certificate is renewed after two thirds of its lifetime, or when another CA
 //! signs; nodes read the new files without a restart.
 //!
-//! What goes with its owner, and what outlives it, is `deletionPolicy`'s to say ([`restate_owner`]).
+//! What goes with its owner, and what outlives it, is `deletionPolicy`'s to say ([`sync_owner`]).
 
 use std::time::{Duration, SystemTime};
 
-use authority::{Entries, State};
+use authority::{CaState, SecretData};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{Api, ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Client, Resource, ResourceExt};
-use proto::pki::Pair;
+use proto::pki::CertificateAndKey;
 use proto::{Role, pki};
 use resource::{InternalTls, RelayCluster, Retention};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ pub const SEAL_TYPE: &str = "postroad.dev/seal";
 pub async fn create_ca(
     secrets: &Api<Secret>,
     cluster: &RelayCluster,
-    state: &State,
+    state: &CaState,
 ) -> Result<Secret, Error> {
     let name = cluster.name_any();
     let secret = names::ca_secret(&name);
@@ -49,7 +49,7 @@ pub async fn create_ca(
 }
 
 /// Stores a step of a rotation, unless the Secret has changed since it was read.
-pub async fn store_ca(secrets: &Api<Secret>, read: &Secret, state: &State) -> Result<(), Error> {
+pub async fn store_ca(secrets: &Api<Secret>, read: &Secret, state: &CaState) -> Result<(), Error> {
     let name = read.name_any();
     let patch = json!({"metadata": {"resourceVersion": read.metadata.resource_version}, "data": data_of(state)});
     match secrets
@@ -65,7 +65,7 @@ pub async fn store_ca(secrets: &Api<Secret>, read: &Secret, state: &State) -> Re
 }
 
 /// The `data` of a merge patch: `null` removes an entry.
-fn data_of(state: &State) -> Value {
+fn data_of(state: &CaState) -> Value {
     let mut data = json!({});
     for (name, text) in state.encode() {
         data[name] = json!(text.map(|text| k8s_openapi::ByteString(text.into())));
@@ -78,11 +78,11 @@ pub async fn find_ca(
     client: &Client,
     namespace: &str,
     cluster: &str,
-) -> Result<Option<Pair>, Error> {
+) -> Result<Option<CertificateAndKey>, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let found = lookup::get(&secrets, &names::ca_secret(cluster)).await?;
     let state = found.as_ref().map(state_of).transpose()?;
-    Ok(state.as_ref().map(State::pair))
+    Ok(state.as_ref().map(CaState::pair))
 }
 
 /// Lays out what the nodes trust. `outlives`: what the cluster was declared as, where this is needed longer than the cluster is there.
@@ -92,7 +92,7 @@ pub async fn apply_bundle(
     bundle: &str,
     outlives: Option<String>,
 ) -> Result<(), Error> {
-    let (namespace, name) = crate::place(cluster)?;
+    let (namespace, name) = crate::namespace_and_name(cluster)?;
     let bundles: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     let mut object = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
@@ -108,7 +108,7 @@ pub async fn apply_bundle(
 }
 
 /// Whose certificate, and where it lies.
-pub struct Leaf<'a> {
+pub struct LeafRequest<'a> {
     /// Namespace of the Secret.
     pub namespace: &'a str,
     /// Its name.
@@ -130,27 +130,31 @@ pub fn ends(pem: &[u8]) -> Option<Timestamp> {
 
 /// What became of a certificate.
 #[derive(Clone, Copy, Debug)]
-pub struct Ensured {
+pub struct EnsuredLeaf {
     /// It was made just now.
-    pub made: bool,
+    pub issued: bool,
     /// When it ends.
-    pub ends: Option<Timestamp>,
+    pub expires: Option<Timestamp>,
 }
 
 /// Makes the certificate unless a good one is there.
 pub async fn ensure_leaf(
     client: &Client,
     controller: Controller,
-    ca: &Pair,
+    ca: &CertificateAndKey,
     tls: &InternalTls,
-    leaf: Leaf<'_>,
-) -> Result<Ensured, Error> {
+    leaf: LeafRequest<'_>,
+) -> Result<EnsuredLeaf, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), leaf.namespace);
     let now = Timestamp::now();
     let issuer = issuer(&ca.certificate);
     let good = |found: &Secret| {
-        let notes = found.metadata.annotations.as_ref();
-        let note = |name: &str| notes.and_then(|notes| notes.get(name)).map(String::as_str);
+        let annotations = found.metadata.annotations.as_ref();
+        let note = |name: &str| {
+            annotations
+                .and_then(|annotations| annotations.get(name))
+                .map(String::as_str)
+        };
         let renew = note(names::RENEW_AFTER).and_then(|text| text.parse::<Timestamp>().ok());
         note(names::ISSUED_BY) == Some(&issuer) && renew.is_some_and(|renew| now < renew)
     };
@@ -158,10 +162,10 @@ pub async fn ensure_leaf(
     let previous = found.as_ref().and_then(certificate).and_then(ends);
     match found {
         Some(found) if good(&found) => {
-            follow_owners(&secrets, &found, &leaf.owners).await?;
-            return Ok(Ensured {
-                made: false,
-                ends: previous,
+            update_owners(&secrets, &found, &leaf.owners).await?;
+            return Ok(EnsuredLeaf {
+                issued: false,
+                expires: previous,
             });
         }
         Some(found) if !found.annotations().contains_key(names::ISSUED_BY) => {
@@ -196,14 +200,14 @@ pub async fn ensure_leaf(
         namespace = leaf.namespace,
         "made a certificate"
     );
-    Ok(Ensured {
-        made: true,
-        ends: ends(pair.certificate.as_bytes()),
+    Ok(EnsuredLeaf {
+        issued: true,
+        expires: ends(pair.certificate.as_bytes()),
     })
 }
 
 /// Gives a certificate's Secret the owners that it would be made with now.
-async fn follow_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) -> Result<(), Error> {
+async fn update_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) -> Result<(), Error> {
     let owners: Vec<OwnerReference> = serde_json::from_value(wanted.clone())?;
     let uids = |owners: &[OwnerReference]| {
         let uids = owners.iter().map(|owner| owner.uid.clone());
@@ -221,13 +225,13 @@ async fn follow_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) ->
 }
 
 /// The key that seals DKIM keys, made if there is none: only delivery nodes get it.
-pub async fn ensure_seal(client: &Client, cluster: &RelayCluster) -> Result<(), Error> {
-    let (namespace, name) = crate::place(cluster)?;
+pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Result<(), Error> {
+    let (namespace, name) = crate::namespace_and_name(cluster)?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let secret = names::seal_secret(name);
     let policy = cluster.spec.deletion_policy;
     if let Some(found) = secrets.get_opt(&secret).await? {
-        return restate_owner(&secrets, &found, cluster, policy).await;
+        return sync_owner(&secrets, &found, cluster, policy).await;
     }
     let key: [u8; 32] = rand::random();
     let id = Timestamp::now().as_second().to_string();
@@ -253,7 +257,7 @@ pub async fn ensure_seal(client: &Client, cluster: &RelayCluster) -> Result<(), 
 
 /// Brings a Secret's owners to what `deletionPolicy` says now: it may have said something else when the Secret was made, and
 /// then keys would be lost with their cluster, or stay. Writes only what differs. A Secret that stays is protected from pruning.
-pub async fn restate_owner<K: Resource<DynamicType = ()>>(
+pub async fn sync_owner<K: Resource<DynamicType = ()>>(
     secrets: &Api<Secret>,
     found: &Secret,
     owner: &K,
@@ -306,12 +310,12 @@ fn labels(cluster: &str) -> Value {
 }
 
 /// The CAs in a cluster's Secret.
-pub fn state_of(secret: &Secret) -> Result<State, Error> {
-    State::decode(&entries(secret)).ok_or_else(|| Error::BadCa(secret.name_any()))
+pub fn state_of(secret: &Secret) -> Result<CaState, Error> {
+    CaState::decode(&entries(secret)).ok_or_else(|| Error::BadCa(secret.name_any()))
 }
 
 /// The data of a Secret.
-pub fn entries(secret: &Secret) -> Entries {
+pub fn entries(secret: &Secret) -> SecretData {
     secret
         .data
         .iter()
@@ -362,7 +366,7 @@ mod tests {
 
     /// Who wrote Delete first and Retain later lost the CA and the sealing key with the cluster; the other way all of it stayed.
     #[test]
-    fn a_secret_goes_or_stays_as_the_policy_says_now_and_not_when_it_was_made() {
+    fn secret_owners_follow_the_current_policy() {
         let (own, former) = (cluster("2"), cluster("1"));
         let made = owners(&[], &own, Retention::Delete);
         assert_eq!((made.len(), made[0].uid.as_str()), (1, "2"));
@@ -376,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn other_owners_of_a_secret_stay_and_of_controllers_there_is_one() {
+    fn other_owners_are_kept_with_at_most_one_controller() {
         let own = cluster("2");
         let ours = owners(&[], &own, Retention::Delete);
         let other = [stranger(false)];

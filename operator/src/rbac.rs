@@ -12,13 +12,13 @@ pub struct Right {
     /// What is done with it.
     pub verbs: &'static [&'static str],
     /// Why.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
-const FOLLOW: &[&str] = &["list", "watch"];
+const WATCH: &[&str] = &["list", "watch"];
 /// Server-side apply of an object that is not there is a `create` too.
-const STATE: &[&str] = &["list", "watch", "create", "patch"];
-const KEEP: &[&str] = &["list", "watch", "create", "patch", "delete"];
+const APPLY: &[&str] = &["list", "watch", "create", "patch"];
+const MANAGE: &[&str] = &["list", "watch", "create", "patch", "delete"];
 /// What a queue needs longer than its owner is there, and is taken away with the queue.
 const OUTLIVES: &[&str] = &["get", "list", "watch", "create", "patch", "delete"];
 const STATUS: &[&str] = &["patch"];
@@ -29,22 +29,23 @@ const fn right(
     resource: &'static str,
     kind: &'static str,
     verbs: &'static [&'static str],
-    why: &'static str,
+    reason: &'static str,
 ) -> Right {
     Right {
         group,
         resource,
         kind,
         verbs,
-        why,
+        reason,
     }
 }
 
 /// Our own API group.
 pub const POSTROAD: &str = "postroad.dev";
-const DECLARED: &str = "what people declare is read and never written";
-const TOLD: &str = "what became of it";
-const OWNER: &str = "blockOwnerDeletion in what belongs to it, where the API server asks for that";
+const READ_ONLY_REASON: &str = "what people declare is read and never written";
+const STATUS_REASON: &str = "what became of it";
+const OWNER_REASON: &str =
+    "blockOwnerDeletion in what belongs to it, where the API server asks for that";
 
 /// All rights, whatever the namespace. The Lease is in a Role of the operator's own namespace.
 pub const RIGHTS: &[Right] = &[
@@ -53,9 +54,9 @@ pub const RIGHTS: &[Right] = &[
         "relayclusters",
         "RelayCluster",
         &["get", "list", "watch"],
-        DECLARED,
+        READ_ONLY_REASON,
     ),
-    right(POSTROAD, "edgepools", "EdgePool", FOLLOW, DECLARED),
+    right(POSTROAD, "edgepools", "EdgePool", WATCH, READ_ONLY_REASON),
     right(
         POSTROAD,
         "queuepools",
@@ -63,15 +64,27 @@ pub const RIGHTS: &[Right] = &[
         &["list", "watch", "patch"],
         "read, and held by a finalizer while volumes with mail would go with it",
     ),
-    right(POSTROAD, "deliverypools", "DeliveryPool", FOLLOW, DECLARED),
-    right(POSTROAD, "relaydomains", "RelayDomain", FOLLOW, DECLARED),
-    right(POSTROAD, "eventsinks", "EventSink", FOLLOW, DECLARED),
+    right(
+        POSTROAD,
+        "deliverypools",
+        "DeliveryPool",
+        WATCH,
+        READ_ONLY_REASON,
+    ),
+    right(
+        POSTROAD,
+        "relaydomains",
+        "RelayDomain",
+        WATCH,
+        READ_ONLY_REASON,
+    ),
+    right(POSTROAD, "eventsinks", "EventSink", WATCH, READ_ONLY_REASON),
     right(
         POSTROAD,
         "submissionaccounts",
         "SubmissionAccount",
-        FOLLOW,
-        DECLARED,
+        WATCH,
+        READ_ONLY_REASON,
     ),
     right(
         POSTROAD,
@@ -80,20 +93,26 @@ pub const RIGHTS: &[Right] = &[
         &["get", "list", "watch", "create", "delete"],
         "keys are made and end; none is changed",
     ),
-    right(POSTROAD, "relayclusters/status", "", STATUS, TOLD),
-    right(POSTROAD, "edgepools/status", "", STATUS, TOLD),
-    right(POSTROAD, "queuepools/status", "", STATUS, TOLD),
-    right(POSTROAD, "deliverypools/status", "", STATUS, TOLD),
-    right(POSTROAD, "relaydomains/status", "", STATUS, TOLD),
-    right(POSTROAD, "submissionaccounts/status", "", STATUS, TOLD),
-    right(POSTROAD, "eventsinks/status", "", STATUS, TOLD),
-    right(POSTROAD, "dkimkeys/status", "", STATUS, TOLD),
-    right(POSTROAD, "relayclusters/finalizers", "", OWN, OWNER),
-    right(POSTROAD, "edgepools/finalizers", "", OWN, OWNER),
-    right(POSTROAD, "queuepools/finalizers", "", OWN, OWNER),
-    right(POSTROAD, "deliverypools/finalizers", "", OWN, OWNER),
-    right(POSTROAD, "relaydomains/finalizers", "", OWN, OWNER),
-    right(POSTROAD, "dkimkeys/finalizers", "", OWN, OWNER),
+    right(POSTROAD, "relayclusters/status", "", STATUS, STATUS_REASON),
+    right(POSTROAD, "edgepools/status", "", STATUS, STATUS_REASON),
+    right(POSTROAD, "queuepools/status", "", STATUS, STATUS_REASON),
+    right(POSTROAD, "deliverypools/status", "", STATUS, STATUS_REASON),
+    right(POSTROAD, "relaydomains/status", "", STATUS, STATUS_REASON),
+    right(
+        POSTROAD,
+        "submissionaccounts/status",
+        "",
+        STATUS,
+        STATUS_REASON,
+    ),
+    right(POSTROAD, "eventsinks/status", "", STATUS, STATUS_REASON),
+    right(POSTROAD, "dkimkeys/status", "", STATUS, STATUS_REASON),
+    right(POSTROAD, "relayclusters/finalizers", "", OWN, OWNER_REASON),
+    right(POSTROAD, "edgepools/finalizers", "", OWN, OWNER_REASON),
+    right(POSTROAD, "queuepools/finalizers", "", OWN, OWNER_REASON),
+    right(POSTROAD, "deliverypools/finalizers", "", OWN, OWNER_REASON),
+    right(POSTROAD, "relaydomains/finalizers", "", OWN, OWNER_REASON),
+    right(POSTROAD, "dkimkeys/finalizers", "", OWN, OWNER_REASON),
     right(
         "",
         "secrets",
@@ -112,21 +131,21 @@ pub const RIGHTS: &[Right] = &[
         "",
         "services",
         "Service",
-        STATE,
+        APPLY,
         "in front of edge and queue pools",
     ),
     right(
         "",
         "pods",
         "Pod",
-        KEEP,
+        MANAGE,
         "queue nodes; all nodes are annotated during a CA rotation",
     ),
     right(
         "",
         "persistentvolumeclaims",
         "PersistentVolumeClaim",
-        KEEP,
+        MANAGE,
         "of queue nodes",
     ),
     right(
@@ -180,7 +199,7 @@ pub fn rules() -> String {
         let list = |items: &[&str]| items.join(", ");
         text += &format!(
             "# {}\n- apiGroups: [{:?}]\n  resources: [{}]\n  verbs: [{}]\n",
-            right.why,
+            right.reason,
             right.group,
             right.resource,
             list(right.verbs)

@@ -22,7 +22,7 @@ fn sources(folder: &Path, into: &mut Vec<String>) {
 }
 
 /// What stands behind a text, up to the end of an identifier.
-fn named<'a>(text: &'a str, before: &str) -> impl Iterator<Item = &'a str> {
+fn identifiers_after<'a>(text: &'a str, before: &str) -> impl Iterator<Item = &'a str> {
     let pieces = text.split(before).skip(1);
     let word = |piece: &'a str| piece.split(|c: char| !c.is_alphanumeric()).next();
     let pieces: Vec<&str> = pieces.filter_map(word).collect();
@@ -30,11 +30,11 @@ fn named<'a>(text: &'a str, before: &str) -> impl Iterator<Item = &'a str> {
 }
 
 /// Names that stand for an `Api` in a text, each with the kind.
-fn bound<'a>(text: &'a str, by: &str) -> Vec<(&'a str, &'a str)> {
+fn api_bindings<'a>(text: &'a str, by: &str) -> Vec<(&'a str, &'a str)> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices(by) {
         let mut before = text[..at].rsplit(|c: char| !c.is_alphanumeric() && c != '_');
-        let kind = named(&text[at..], by).next();
+        let kind = identifiers_after(&text[at..], by).next();
         found.extend(before.next().zip(kind));
     }
     found
@@ -70,24 +70,26 @@ fn used() -> BTreeMap<String, BTreeSet<&'static str>> {
             used.entry(kind.to_owned()).or_default().extend(verbs);
         };
         for watched in ["api::<", ".controller::<"] {
-            named(text, watched).for_each(|kind| note(kind, &["list", "watch"]));
+            identifiers_after(text, watched).for_each(|kind| note(kind, &["list", "watch"]));
         }
         // One function gives the API, others of the file use it under the function's name.
         let given = text.split("fn ").filter_map(|function| {
             let (name, rest) = function.split_once('(')?;
             let (head, _) = rest.split_once('{')?;
-            Some((name, named(head, "-> Api<").next()?))
+            Some((name, identifiers_after(head, "-> Api<").next()?))
         });
         let given: Vec<(&str, &str)> = given.collect();
         for function in text.split("fn ") {
-            let own = [": Api<", ": &Api<"].map(|by| bound(function, by)).concat();
+            let own = [": Api<", ": &Api<"]
+                .map(|by| api_bindings(function, by))
+                .concat();
             for (name, kind) in own.iter().chain(&given) {
                 let verbs: Vec<&str> = verbs(function, name).into_iter().collect();
                 note(kind, &verbs);
             }
             for call in function.split("of_cluster(").skip(1) {
                 let closure = call.split('|').nth(1).unwrap_or_default();
-                named(closure, ": &").for_each(|kind| note(kind, &["list"]));
+                identifiers_after(closure, ": &").for_each(|kind| note(kind, &["list"]));
             }
         }
     }
@@ -119,7 +121,7 @@ fn the_chart_grants_what_the_table_says() {
 }
 
 #[test]
-fn nothing_that_people_write_is_written_and_no_right_is_named_twice() {
+fn user_resources_are_read_only_and_rules_are_unique() {
     let mut seen = BTreeSet::new();
     for right in RIGHTS {
         assert!(

@@ -22,7 +22,7 @@ pub async fn serve_gateway(client: &Client, settings: &Run) -> anyhow::Result<()
     let config = gateway::Config {
         reviewer: Arc::new(client.clone()),
         directory: Arc::new(Relays(client.clone())),
-        state: settings.state.join("gateway"),
+        state_dir: settings.state.join("gateway"),
         cache_ttl: gateway::CACHE_TTL,
     };
     let serving = gateway::serve(port, config).await;

@@ -47,7 +47,7 @@ impl Controller {
 
     /// It has something to do for an object that is on its way out. For any other nothing is stated any more: an object may wait until all
     /// that belongs to it has gone, which would come again, and nodes that still deliver keep what they have.
-    pub fn ends_itself(self) -> bool {
+    pub fn handles_deletion(self) -> bool {
         matches!(
             self,
             Controller::QueuePool | Controller::Domain | Controller::DkimKey

@@ -17,7 +17,7 @@ const FILTER: &str = "info,kube_client=warn,kube_client::client=error,kube_runti
 /// Starts to log on standard error.
 pub fn start_logs(format: LogFormat) {
     let wanted = std::env::var("POSTROAD_LOG").unwrap_or_else(|_| FILTER.into());
-    let (filter, wrong) = match EnvFilter::try_new(&wanted) {
+    let (filter, parse_error) = match EnvFilter::try_new(&wanted) {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new(FILTER), Some(error)),
     };
@@ -32,7 +32,7 @@ pub fn start_logs(format: LogFormat) {
             builder.json().flatten_event(true).try_init()
         }
     };
-    if let Some(error) = wrong {
+    if let Some(error) = parse_error {
         tracing::warn!(%error, "POSTROAD_LOG is not understood and not used; write it like info,kube_client=debug");
     }
 }

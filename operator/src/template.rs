@@ -37,7 +37,7 @@ pub fn merge(cluster: &Template, pool: &Template) -> Template {
 
 /// Writes into a pod's spec where it may run. Without a wish pods spread over zones and Kubernetes nodes, as far as there are
 /// enough.
-pub fn place(spec: &mut Value, template: &Template, selector: &Map<String, Value>) {
+pub fn apply_placement(spec: &mut Value, template: &Template, selector: &Map<String, Value>) {
     let spread = |key: &str| {
         json!({
             "topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway",

@@ -28,13 +28,18 @@ pub fn of_same_cluster<K, Other>(
 where
     K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
     Other: Resource + HasStatus + 'static,
-    Other::Status: Clone + PartialEq + Concerns + Send + 'static,
+    Other::Status: Clone + PartialEq + DependedOnStatus + Send + 'static,
 {
-    of_same_cluster_by(own, home_of, home, <Other::Status as Concerns>::concern)
+    of_same_cluster_by(
+        own,
+        home_of,
+        home,
+        <Other::Status as DependedOnStatus>::relevant_part,
+    )
 }
 
 /// What domains need of a cluster's status: the id in their ownership record, and nothing of its CA.
-pub fn domain_concern(status: &RelayClusterStatus) -> Option<String> {
+pub fn relevant_to_domains(status: &RelayClusterStatus) -> Option<String> {
     status.cluster_id.clone()
 }
 
@@ -43,16 +48,16 @@ pub fn of_same_cluster_by<K, Other>(
     own: Store<K>,
     home_of: fn(&K) -> ClusterKey,
     home: fn(&Other) -> ClusterKey,
-    concern: fn(&Other::Status) -> Option<String>,
+    relevant_part: fn(&Other::Status) -> Option<String>,
 ) -> impl Fn(Other) -> Vec<ObjectRef<K>> + Send + Sync + 'static
 where
     K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
     Other: Resource + HasStatus + 'static,
     Other::Status: Clone + PartialEq + Send + 'static,
 {
-    let changes = Changes::<Other::Status>::default();
+    let changes = ChangeTracker::<Other::Status>::default();
     move |other: Other| {
-        if !changes.count(&other, concern) {
+        if !changes.is_relevant(&other, relevant_part) {
             return Vec::new();
         }
         let home = home(&other);
@@ -65,68 +70,68 @@ where
 }
 
 /// A status of which a part concerns others.
-pub trait Concerns {
+pub trait DependedOnStatus {
     /// That part.
-    fn concern(&self) -> Option<String>;
+    fn relevant_part(&self) -> Option<String>;
 }
 
-impl Concerns for RelayClusterStatus {
+impl DependedOnStatus for RelayClusterStatus {
     /// Every node needs a certificate of a new CA. That CA may have the same expiry, so the phase of a rotation counts too.
-    fn concern(&self) -> Option<String> {
+    fn relevant_part(&self) -> Option<String> {
         let phase = find(&self.conditions, "CertificateAuthorityReady")
             .map_or("", |found| found.reason.as_str());
         Some(format!("{} {phase}", self.ca_not_after.as_ref()?))
     }
 }
 
-impl Concerns for EdgePoolStatus {
-    fn concern(&self) -> Option<String> {
+impl DependedOnStatus for EdgePoolStatus {
+    fn relevant_part(&self) -> Option<String> {
         None
     }
 }
 
-impl Concerns for QueuePoolStatus {
-    fn concern(&self) -> Option<String> {
+impl DependedOnStatus for QueuePoolStatus {
+    fn relevant_part(&self) -> Option<String> {
         None
     }
 }
 
 /// What was seen last of each object.
-struct Changes<S>(Mutex<HashMap<ClusterKey, Seen<S>>>);
+struct ChangeTracker<S>(Mutex<HashMap<ClusterKey, ObjectSnapshot<S>>>);
 
 /// An object at one moment.
-struct Seen<S> {
+struct ObjectSnapshot<S> {
     uid: Option<String>,
     generation: Option<i64>,
     status: Option<S>,
 }
 
-impl<S> Default for Changes<S> {
-    fn default() -> Changes<S> {
-        Changes(Mutex::default())
+impl<S> Default for ChangeTracker<S> {
+    fn default() -> ChangeTracker<S> {
+        ChangeTracker(Mutex::default())
     }
 }
 
-impl<S: Clone + PartialEq> Changes<S> {
+impl<S: Clone + PartialEq> ChangeTracker<S> {
     /// Something changed that may concern others. A status alone does not, but for what `part` returns: it is written with every domain and every pod that
     /// comes, and whoever was woken by it would write the next. A watch does not tell an end from a change, but an object that
     /// ends does so with the status that it had.
-    fn count<K: Resource + HasStatus<Status = S>>(
+    fn is_relevant<K: Resource + HasStatus<Status = S>>(
         &self,
         object: &K,
         part: fn(&S) -> Option<String>,
     ) -> bool {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (object.namespace().unwrap_or_default(), object.name_any());
-        let now = Seen {
+        let now = ObjectSnapshot {
             uid: object.uid(),
             generation: object.meta().generation,
             status: object.status().cloned(),
         };
         let status_alone = all.get(&key).is_some_and(|seen| {
-            let concern = |seen: &Seen<S>| seen.status.as_ref().and_then(part);
+            let relevant_part = |seen: &ObjectSnapshot<S>| seen.status.as_ref().and_then(part);
             let same = seen.uid == now.uid && seen.generation == now.generation;
-            same && seen.status != now.status && concern(seen) == concern(&now)
+            same && seen.status != now.status && relevant_part(seen) == relevant_part(&now)
         });
         all.insert(key, now);
         !status_alone
@@ -151,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_ca_rotation_wakes_no_domain() {
-        let changes = Changes::<RelayClusterStatus>::default();
+        let changes = ChangeTracker::<RelayClusterStatus>::default();
         let mut cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
         for (id, expiry, wakes) in [
             ("a", "2030", true),
@@ -163,12 +168,12 @@ mod tests {
                 ca_not_after: Some(expiry.into()),
                 ..RelayClusterStatus::default()
             });
-            assert_eq!(changes.count(&cluster, domain_concern), wakes);
+            assert_eq!(changes.is_relevant(&cluster, relevant_to_domains), wakes);
         }
     }
 
     #[test]
-    fn a_cluster_wakes_its_own_pools_and_of_its_status_only_the_ca_does() {
+    fn cluster_spec_and_ca_changes_wake_only_its_pools() {
         let (store, mut writer) = reflector::store::<DeliveryPool>();
         for pool in [pool("out", "postroad"), pool("other", "elsewhere")] {
             writer.apply_watcher_event(&Event::Apply(pool));

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use proto::v1::AppendOutcome;
 use proto::{AppendResult, Role, Ulid};
-use support::{Pki, Say, led_by, listen, message, start_on};
+use support::{Pki, ScriptAction, led_by, listen, message, start_on};
 
 #[tokio::main(worker_threads = 2)]
 async fn main() {
@@ -25,7 +25,7 @@ async fn main() {
 
     let pki = Pki::new("bench");
     let (listener, address) = listen().await;
-    let script = |_: Ulid, _| Say::Append(AppendOutcome::Created);
+    let script = |_: Ulid, _| ScriptAction::Append(AppendOutcome::Created);
     // 32 answers in a frame, as a node that commits in batches gives them.
     let node = start_on(
         listener,

@@ -1,14 +1,14 @@
 //! What is the same in `mail` and on the wire: the parts of a body, and what a sender wants to be told.
 
 use bytes::Bytes;
-use mail::{BodyDigest, Digest, Head, MessageDsn, Notify, RecipientDsn, Returned};
+use mail::{BodyDigest, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent};
 
 use crate::v1;
 
 /// What the body of a hand-out must be; `None`: a digest has not 16 octets.
 pub fn body_digest(message: &v1::HandoutMessage) -> Option<BodyDigest> {
     let head = match &message.head {
-        Some(head) => Some(Head {
+        Some(head) => Some(HeadDigest {
             size: head.size,
             digest: Digest::from_slice(&head.digest)?,
         }),
@@ -18,8 +18,8 @@ pub fn body_digest(message: &v1::HandoutMessage) -> Option<BodyDigest> {
     Some(BodyDigest { head, content })
 }
 
-impl From<&Head> for v1::HeadDigest {
-    fn from(head: &Head) -> v1::HeadDigest {
+impl From<&HeadDigest> for v1::HeadDigest {
+    fn from(head: &HeadDigest) -> v1::HeadDigest {
         v1::HeadDigest {
             size: head.size,
             digest: Bytes::copy_from_slice(&head.digest.0),
@@ -31,8 +31,8 @@ impl From<&MessageDsn> for v1::MessageDsn {
     fn from(dsn: &MessageDsn) -> v1::MessageDsn {
         let returned = match dsn.returned {
             None => v1::Returned::Unspecified,
-            Some(Returned::Whole) => v1::Returned::Whole,
-            Some(Returned::Header) => v1::Returned::Header,
+            Some(ReturnContent::Whole) => v1::Returned::Whole,
+            Some(ReturnContent::Header) => v1::Returned::Header,
         };
         v1::MessageDsn {
             returned: returned.into(),
@@ -45,8 +45,8 @@ impl From<&v1::MessageDsn> for MessageDsn {
     fn from(dsn: &v1::MessageDsn) -> MessageDsn {
         let returned = match dsn.returned() {
             v1::Returned::Unspecified => None,
-            v1::Returned::Whole => Some(Returned::Whole),
-            v1::Returned::Header => Some(Returned::Header),
+            v1::Returned::Whole => Some(ReturnContent::Whole),
+            v1::Returned::Header => Some(ReturnContent::Header),
         };
         let envid = dsn.envid.clone();
         MessageDsn { returned, envid }

@@ -227,6 +227,6 @@ fn kind(number: u32) -> Result<Kind, String> {
         .ok_or_else(|| format!("event kind {number} is unknown to this version; upgrade it"))
 }
 
-fn queue_id(octets: &[u8]) -> Result<ulid::Ulid, String> {
-    crate::ulid(octets).ok_or_else(|| format!("a queue id has 16 octets, not {}", octets.len()))
+fn queue_id(bytes: &[u8]) -> Result<ulid::Ulid, String> {
+    crate::ulid(bytes).ok_or_else(|| format!("a queue id has 16 octets, not {}", bytes.len()))
 }

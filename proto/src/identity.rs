@@ -12,7 +12,7 @@ pub use keys::Role;
 
 /// What an RPC asks of the one who calls it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
+pub enum Permission {
     /// Append mail.
     Append,
     /// Open lease sessions and take items.
@@ -46,20 +46,20 @@ pub enum Right {
 }
 
 /// The table of rights: each role has those that its work needs and no other.
-pub fn allowed(role: Role, right: Right) -> bool {
-    match right {
-        Right::WatchTopology => true,
-        Right::WatchConfig => role != Role::Tenant,
-        Right::QueuedMail | Right::TenantResources => {
+pub fn allowed(role: Role, permission: Permission) -> bool {
+    match permission {
+        Permission::WatchTopology => true,
+        Permission::WatchConfig => role != Role::Tenant,
+        Permission::QueuedMail | Permission::TenantResources => {
             matches!(role, Role::Operator | Role::Admin | Role::Tenant)
         }
-        Right::ReadContent => matches!(role, Role::Admin | Role::Tenant),
-        Right::History | Right::Records => role != Role::Edge,
-        Right::Append => role == Role::Edge,
-        Right::Lease | Right::Settle | Right::Fetch => role == Role::Delivery,
-        Right::Peer => role == Role::Queue,
-        Right::Admin | Right::PutConfig => matches!(role, Role::Operator | Role::Admin),
-        Right::AckConfig => matches!(role, Role::Edge | Role::Delivery | Role::Queue),
+        Permission::ReadContent => matches!(role, Role::Admin | Role::Tenant),
+        Permission::History | Permission::Records => role != Role::Edge,
+        Permission::Append => role == Role::Edge,
+        Permission::Lease | Permission::Settle | Permission::Fetch => role == Role::Delivery,
+        Permission::Peer => role == Role::Queue,
+        Permission::Admin | Permission::PutConfig => matches!(role, Role::Operator | Role::Admin),
+        Permission::AckConfig => matches!(role, Role::Edge | Role::Delivery | Role::Queue),
     }
 }
 
@@ -148,7 +148,7 @@ pub fn tenant_scope<T>(request: &Request<T>) -> Option<String> {
 }
 
 /// A call that is limited to a tenant has at most the rights of that tenant's certificate.
-fn check_scope<T>(request: &Request<T>, right: Right) -> Result<(), Status> {
+fn check_scope<T>(request: &Request<T>, permission: Permission) -> Result<(), Status> {
     let Some(tenant) = tenant_scope(request) else {
         return Ok(());
     };
@@ -157,7 +157,7 @@ fn check_scope<T>(request: &Request<T>, right: Right) -> Result<(), Status> {
     let same = named
         .iter()
         .all(|name| name.as_encoded_bytes() == tenant.as_bytes());
-    match same && allowed(Role::Tenant, right) {
+    match same && allowed(Role::Tenant, permission) {
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
             "this call is limited to the mail, history and suppression list of tenant {tenant}; ask an administrator for anything else"
@@ -166,25 +166,25 @@ fn check_scope<T>(request: &Request<T>, right: Right) -> Result<(), Status> {
 }
 
 /// The caller's identity if its role has the right; else what to answer.
-pub fn require<T>(request: &Request<T>, right: Right) -> Result<Identity, Status> {
+pub fn require<T>(request: &Request<T>, permission: Permission) -> Result<Identity, Status> {
     let Some(peer) = request.extensions().get::<Peer>() else {
         // Only a server that was built without `tls::incoming` comes here.
         return Err(Status::unauthenticated(
             "this connection carries no certificate; nodes speak mutual TLS with a certificate of the cluster",
         ));
     };
-    check_scope(request, right)?;
+    check_scope(request, permission)?;
     let Identity { role, .. } = peer.identity;
-    if allowed(role, right) {
+    if allowed(role, permission) {
         return Ok(peer.identity.clone());
     }
     let who: Vec<&str> = Role::ALL
         .into_iter()
-        .filter(|role| allowed(*role, right))
+        .filter(|role| allowed(*role, permission))
         .map(Role::as_str)
         .collect();
     Err(Status::permission_denied(format!(
-        "{} (from {}) may not {right:?}: that needs a certificate of role {}; start this node with the right \
+        "{} (from {}) may not {permission:?}: that needs a certificate of role {}; start this node with the right \
          certificate (postroad pki issue --role {})",
         peer.identity,
         peer.address,
@@ -198,14 +198,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_survives_its_uri() {
+    fn identity_round_trips_through_uri() {
         let id = Identity::new("mail.prod", Role::Queue, "3").unwrap();
         assert_eq!(id.uri(), "spiffe://mail.prod/queue/3");
         assert_eq!(Identity::parse(&id.uri()), Ok(id));
     }
 
     #[test]
-    fn uris_that_are_no_identity_are_named_in_the_error() {
+    fn invalid_uris_get_descriptive_errors() {
         for uri in [
             "https://a/queue/1",
             "spiffe://a/queue",
@@ -223,8 +223,8 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_those_of_the_architecture() {
-        use Right::*;
+    fn role_permissions_match_the_architecture() {
+        use Permission::*;
         let node = [WatchTopology, WatchConfig, AckConfig];
         let person = [
             WatchTopology,
@@ -258,7 +258,7 @@ mod tests {
             ),
         ];
         for (role, rights) in table {
-            for right in [
+            for permission in [
                 Append,
                 Lease,
                 Settle,
@@ -276,17 +276,17 @@ mod tests {
                 Records,
             ] {
                 assert_eq!(
-                    allowed(role, right),
-                    rights.contains(&right),
-                    "{role} {right:?}"
+                    allowed(role, permission),
+                    rights.contains(&permission),
+                    "{role} {permission:?}"
                 );
             }
         }
     }
 
     #[test]
-    fn metadata_only_narrows() {
-        let scope = |role, named: &[&str], right| {
+    fn tenant_metadata_never_widens_access() {
+        let scope = |role, named: &[&str], permission| {
             let mut request = Request::new(());
             request.extensions_mut().insert(Peer {
                 identity: Identity::new("mail", role, "shop").unwrap(),
@@ -297,30 +297,30 @@ mod tests {
                     .metadata_mut()
                     .append(TENANT_HEADER, name.parse().unwrap());
             }
-            require(&request, right)
+            require(&request, permission)
                 .ok()
                 .map(|_| tenant_scope(&request))
         };
-        assert_eq!(scope(Role::Admin, &[], Right::History), Some(None));
+        assert_eq!(scope(Role::Admin, &[], Permission::History), Some(None));
         assert_eq!(
-            scope(Role::Admin, &["bank"], Right::History),
+            scope(Role::Admin, &["bank"], Permission::History),
             Some(Some("bank".into()))
         );
         assert_eq!(
-            scope(Role::Tenant, &[], Right::History),
+            scope(Role::Tenant, &[], Permission::History),
             Some(Some("shop".into()))
         );
-        assert_eq!(scope(Role::Tenant, &["bank"], Right::History), None);
-        assert_eq!(scope(Role::Edge, &["bank"], Right::History), None);
-        assert_eq!(scope(Role::Admin, &["bank"], Right::WatchConfig), None);
+        assert_eq!(scope(Role::Tenant, &["bank"], Permission::History), None);
+        assert_eq!(scope(Role::Edge, &["bank"], Permission::History), None);
+        assert_eq!(scope(Role::Admin, &["bank"], Permission::WatchConfig), None);
         for malformed in [&[""][..], &["a/b"], &["shop", "bank"]] {
-            assert_eq!(scope(Role::Admin, malformed, Right::Records), None);
+            assert_eq!(scope(Role::Admin, malformed, Permission::Records), None);
         }
     }
 
     #[test]
-    fn a_request_without_a_certificate_is_turned_away() {
-        let error = require(&Request::new(()), Right::WatchTopology).unwrap_err();
+    fn request_without_certificate_is_rejected() {
+        let error = require(&Request::new(()), Permission::WatchTopology).unwrap_err();
         assert_eq!(error.code(), tonic::Code::Unauthenticated);
     }
 }

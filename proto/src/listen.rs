@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wildcard_does_not_block_and_accepts_ipv4_peers_as_ipv4() {
+    fn wildcard_listener_is_nonblocking_and_dual_stack() {
         let listener = bind(at("[::]:0")).unwrap();
         assert_eq!(
             listener.accept().unwrap_err().kind(),

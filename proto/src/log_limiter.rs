@@ -6,41 +6,41 @@ use std::time::{Duration, Instant};
 /// Lets one of many pass.
 #[derive(Debug)]
 pub struct LogLimiter {
-    every: Duration,
-    state: Mutex<State>,
+    interval: Duration,
+    state: Mutex<LimiterState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct LimiterState {
     last: Option<Instant>,
-    withheld: u64,
+    suppressed: u64,
 }
 
 impl LogLimiter {
-    /// One in `every`.
-    pub const fn new(every: Duration) -> LogLimiter {
-        let state = State {
+    /// One in `interval`.
+    pub const fn new(interval: Duration) -> LogLimiter {
+        let state = LimiterState {
             last: None,
-            withheld: 0,
+            suppressed: 0,
         };
         LogLimiter {
-            every,
+            interval,
             state: Mutex::new(state),
         }
     }
 
     /// Whether to write now, and how many were withheld since the last one that was written.
-    pub fn pass(&self, now: Instant) -> Option<u64> {
+    pub fn try_log(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state
             .last
-            .is_some_and(|last| now.saturating_duration_since(last) < self.every)
+            .is_some_and(|last| now.saturating_duration_since(last) < self.interval)
         {
-            state.withheld += 1;
+            state.suppressed += 1;
             return None;
         }
         state.last = Some(now);
-        Some(std::mem::take(&mut state.withheld))
+        Some(std::mem::take(&mut state.suppressed))
     }
 }
 
@@ -49,10 +49,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_in_a_while_passes_and_says_how_many_did_not() {
+    fn allows_one_line_per_interval_and_counts_the_rest() {
         let rare = LogLimiter::new(Duration::from_secs(10));
         let t0 = Instant::now();
-        let at = |seconds| rare.pass(t0 + Duration::from_secs(seconds));
+        let at = |seconds| rare.try_log(t0 + Duration::from_secs(seconds));
         assert_eq!(at(0), Some(0));
         assert_eq!((at(1), at(9)), (None, None));
         assert_eq!(at(10), Some(2));

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 #[derive(Debug)]
 pub struct Outage {
     /// Who is back within this is worth no line: a node that is started again, a leader that changes.
-    patience: Duration,
-    state: Mutex<State>,
+    log_after: Duration,
+    state: Mutex<OutageState>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum OutageState {
     /// They are reached, or were not needed yet.
     #[default]
     None,
@@ -23,37 +23,39 @@ enum State {
 }
 
 impl Outage {
-    /// That is worth a line after `patience`.
-    pub fn new(patience: Duration) -> Outage {
+    /// That is worth a line after `log_after`.
+    pub fn new(log_after: Duration) -> Outage {
         Outage {
-            patience,
+            log_after,
             state: Mutex::default(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, OutageState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Another try has failed; true: it is time to say so.
-    pub fn goes_on(&self, now: Instant) -> bool {
+    pub fn record_failure(&self, now: Instant) -> bool {
         let mut state = self.lock();
         match *state {
-            State::None => *state = State::Silent(now),
-            State::Silent(since) if now.saturating_duration_since(since) >= self.patience => {
-                *state = State::Logged(since);
+            OutageState::None => *state = OutageState::Silent(now),
+            OutageState::Silent(since)
+                if now.saturating_duration_since(since) >= self.log_after =>
+            {
+                *state = OutageState::Logged(since);
                 return true;
             }
-            State::Silent(_) | State::Logged(_) => {}
+            OutageState::Silent(_) | OutageState::Logged(_) => {}
         }
         false
     }
 
     /// They are reached; the time that it took, where the beginning was told.
-    pub fn ends(&self, now: Instant) -> Option<Duration> {
+    pub fn record_success(&self, now: Instant) -> Option<Duration> {
         match std::mem::take(&mut *self.lock()) {
-            State::Logged(since) => Some(now.saturating_duration_since(since)),
-            State::None | State::Silent(_) => None,
+            OutageState::Logged(since) => Some(now.saturating_duration_since(since)),
+            OutageState::None | OutageState::Silent(_) => None,
         }
     }
 }
@@ -63,26 +65,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_is_told_once_when_it_begins_and_once_when_it_ends() {
+    fn outage_is_logged_once_at_start_and_once_at_end() {
         let (outage, start) = (Outage::new(Duration::from_secs(2)), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        let mut told = Vec::new();
+        let mut logged = Vec::new();
         for ms in (0..10_000).step_by(300) {
-            told.extend(outage.goes_on(at(ms)).then_some(ms));
+            logged.extend(outage.record_failure(at(ms)).then_some(ms));
         }
-        assert_eq!(told, [2_100]);
-        assert_eq!(outage.ends(at(10_000)), Some(Duration::from_secs(10)));
-        assert_eq!(outage.ends(at(10_001)), None);
+        assert_eq!(logged, [2_100]);
+        assert_eq!(
+            outage.record_success(at(10_000)),
+            Some(Duration::from_secs(10))
+        );
+        assert_eq!(outage.record_success(at(10_001)), None);
     }
 
     #[test]
-    fn a_node_that_is_started_again_is_worth_no_line() {
+    fn short_outage_is_not_logged() {
         let (outage, start) = (Outage::new(Duration::from_secs(2)), Instant::now());
-        assert!(!outage.goes_on(start));
-        assert!(!outage.goes_on(start + Duration::from_secs(1)));
-        assert_eq!(outage.ends(start + Duration::from_secs(1)), None);
+        assert!(!outage.record_failure(start));
+        assert!(!outage.record_failure(start + Duration::from_secs(1)));
+        assert_eq!(outage.record_success(start + Duration::from_secs(1)), None);
         assert!(
-            !outage.goes_on(start + Duration::from_secs(5)),
+            !outage.record_failure(start + Duration::from_secs(5)),
             "another one"
         );
     }

@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use keys::{Fault, FileError};
+use keys::{FileError, KeyError};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
@@ -35,7 +35,7 @@ const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// Short enough that rotation is practised, long enough for a machine without an operator.
 const NODE_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Certificates begin this long before they are made: clocks of machines differ.
-const BACKDATED: Duration = Duration::from_secs(60 * 60);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 
 /// Why no certificate was made.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +73,7 @@ pub enum PkiError {
 
 /// A certificate and its key, in PEM.
 #[derive(Clone)]
-pub struct Pair {
+pub struct CertificateAndKey {
     /// The certificate.
     pub certificate: String,
     /// The private key, PKCS#8.
@@ -92,7 +92,11 @@ pub fn init(cluster: &str, dir: &Path) -> Result<(), PkiError> {
 }
 
 /// Makes a CA for the cluster: what [`init`] writes.
-pub fn make_ca(cluster: &str, now: SystemTime, validity: Duration) -> Result<Pair, PkiError> {
+pub fn make_ca(
+    cluster: &str,
+    now: SystemTime,
+    validity: Duration,
+) -> Result<CertificateAndKey, PkiError> {
     check_name("cluster name", cluster).map_err(PkiError::Name)?;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();
@@ -106,7 +110,7 @@ pub fn make_ca(cluster: &str, now: SystemTime, validity: Duration) -> Result<Pai
     valid_for(&mut params, validity, now);
     let certificate = params.self_signed(&key)?.pem();
     let key = key.serialize_pem();
-    Ok(Pair { certificate, key })
+    Ok(CertificateAndKey { certificate, key })
 }
 
 /// When the first certificate of this PEM ends, seconds since the Unix epoch; `None` when there is none.
@@ -116,11 +120,11 @@ pub fn not_after(pem: &[u8]) -> Option<i64> {
 }
 
 /// The first 48 bits of SHA-256, which the value of a metric holds exactly. Nodes acknowledge their bundle and their leaf with it.
-pub fn short_hash(octets: &[u8]) -> u64 {
-    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, octets);
+pub fn short_hash(bytes: &[u8]) -> u64 {
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
     digest.as_ref()[..6]
         .iter()
-        .fold(0, |hash, octet| (hash << 8) | u64::from(*octet))
+        .fold(0, |hash, byte| (hash << 8) | u64::from(*byte))
 }
 
 /// Makes a node's certificate with the CA in `ca_dir`: `ca.crt`, `tls.crt`, `tls.key` (mode 0600) in `out`.
@@ -141,7 +145,7 @@ pub(crate) fn issue_until(
     let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
     let certificate = read(&ca_path)?;
     cluster_of(&certificate).map_err(|problem| bad_ca(&ca_path, problem))?;
-    let ca = Pair {
+    let ca = CertificateAndKey {
         certificate,
         key: read(&ca_key_path)?,
     };
@@ -168,24 +172,24 @@ pub(crate) fn issue_until(
 
 /// Makes a node's certificate: what [`issue`] writes. The cluster is the CA's.
 pub fn make_leaf(
-    ca: &Pair,
+    ca: &CertificateAndKey,
     role: Role,
     name: &str,
     now: SystemTime,
     validity: Duration,
-) -> Result<Pair, PkiError> {
+) -> Result<CertificateAndKey, PkiError> {
     make_leaf_in(ca, Path::new(""), role, name, now, validity).map(|(_, leaf)| leaf)
 }
 
 /// [`make_leaf`] with a CA that was read from a folder, which an error names.
 fn make_leaf_in(
-    ca: &Pair,
+    ca: &CertificateAndKey,
     ca_dir: &Path,
     role: Role,
     name: &str,
     now: SystemTime,
     validity: Duration,
-) -> Result<(Identity, Pair), PkiError> {
+) -> Result<(Identity, CertificateAndKey), PkiError> {
     let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
     let cluster = cluster_of(&ca.certificate).map_err(|problem| bad_ca(&ca_path, problem))?;
     let identity = Identity::new(&cluster, role, name).map_err(PkiError::Name)?;
@@ -199,7 +203,7 @@ fn make_leaf_in(
         .map_err(|fault| bad_ca(&ca_key_path, fault.to_string()))?;
     // What the library says of a key is not passed on.
     let ca_key = KeyPair::from_pem(&ca_key.pem())
-        .map_err(|_| bad_ca(&ca_key_path, Fault::Inconsistent.to_string()))?;
+        .map_err(|_| bad_ca(&ca_key_path, KeyError::Inconsistent.to_string()))?;
     let issuer =
         first_certificate(&ca.certificate).map_err(|fault| bad_ca(&ca_path, fault.to_string()))?;
     let issuer = Issuer::from_ca_cert_der(&issuer, ca_key)
@@ -221,7 +225,7 @@ fn make_leaf_in(
     valid_for(&mut params, validity, now);
     let certificate = params.signed_by(&key, &issuer)?.pem();
     let key = key.serialize_pem();
-    Ok((identity, Pair { certificate, key }))
+    Ok((identity, CertificateAndKey { certificate, key }))
 }
 
 fn bad_ca(path: &Path, problem: String) -> PkiError {
@@ -249,13 +253,13 @@ pub fn cluster_of(ca_pem: &str) -> Result<String, String> {
         .ok_or_else(|| "names no cluster (no URI spiffe://<cluster>)".to_owned())
 }
 
-fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, Fault> {
+fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, KeyError> {
     let mut found = keys::certificates(pem.as_bytes())?;
     Ok(CertificateDer::from(found.swap_remove(0).der))
 }
 
 fn valid_for(params: &mut CertificateParams, validity: Duration, now: SystemTime) {
-    params.not_before = (now - BACKDATED).into();
+    params.not_before = (now - CLOCK_SKEW_ALLOWANCE).into();
     params.not_after = (now + validity).into();
 }
 
@@ -316,7 +320,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_certificate_says_when_it_ends() {
+    fn not_after_returns_the_expiry() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let ca = make_ca("mail.prod", now, Duration::from_secs(600)).unwrap();
         assert_eq!(not_after(ca.certificate.as_bytes()), Some(1_800_000_600));

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::bare::{self, Load, Rate};
 use crate::report::{Table, median};
-use crate::{Common, GoOn, machine};
+use crate::{Common, KeepRunning, machine};
 
 /// Client ports of the queue nodes; their peer ports follow. Below those that Linux gives to outgoing connections.
 const PORT: u16 = 27_100;
@@ -47,15 +47,15 @@ pub struct Options {
 }
 
 /// Medians and all figures of one system.
-struct Figures {
+struct Measurements {
     name: &'static str,
     rates: Vec<Rate>,
     client_us: Vec<f64>,
 }
 
-impl Figures {
-    fn new(name: &'static str) -> Figures {
-        Figures {
+impl Measurements {
+    fn new(name: &'static str) -> Measurements {
+        Measurements {
             name,
             rates: Vec::new(),
             client_us: Vec::new(),
@@ -81,21 +81,25 @@ impl Figures {
 }
 
 /// Measures and prints.
-pub fn run(options: &Options, go_on: &GoOn, runtime: &tokio::runtime::Runtime) -> Result<()> {
+pub fn run(
+    options: &Options,
+    go_on: &KeepRunning,
+    runtime: &tokio::runtime::Runtime,
+) -> Result<()> {
     let common = &options.common;
     let facts = machine::facts(&common.dir)?;
     let program = common.program()?;
     let (mut bare, mut kept, mut grpc) = (
-        Figures::new("raft and log"),
-        Figures::new("same, kept"),
-        Figures::new("postroad gRPC"),
+        Measurements::new("raft and log"),
+        Measurements::new("same, kept"),
+        Measurements::new("postroad gRPC"),
     );
     // In turns, so that a slow minute of the disk is everybody's.
     for _ in 0..common.runs() {
         for (figures, recycle) in [(&mut bare, true), (&mut kept, false)] {
             let dir = directory(common)?;
             let load = Load {
-                octets: options.octets,
+                entry_bytes: options.octets,
                 in_flight: options.in_flight,
                 warm_up: WARM_UP,
                 measured: common.duration(),
@@ -155,14 +159,14 @@ fn directory(common: &Common) -> Result<tempfile::TempDir> {
 async fn through_grpc(
     options: &Options,
     program: &std::path::Path,
-    go_on: &GoOn,
+    go_on: &KeepRunning,
 ) -> Result<(Rate, f64)> {
     // Before the cluster, and so removed after it has ended.
     let dir = directory(&options.common)?;
     let command = || std::process::Command::new(program);
     let cluster = Cluster::queue(dir.path(), 3, options.shards, PORT, &command)?;
-    let (octets, in_flight) = (options.octets, options.in_flight);
-    drive(&cluster, &options.common, octets, in_flight, go_on).await
+    let (message_bytes, in_flight) = (options.octets, options.in_flight);
+    drive(&cluster, &options.common, message_bytes, in_flight, go_on).await
 }
 
 /// Appends to a cluster as fast as `in_flight` waiting messages allow: the rate, and the client's own CPU per entry in
@@ -170,17 +174,17 @@ async fn through_grpc(
 pub(crate) async fn drive(
     cluster: &Cluster,
     common: &Common,
-    octets: usize,
+    message_bytes: usize,
     in_flight: usize,
-    go_on: &GoOn,
+    go_on: &KeepRunning,
 ) -> Result<(Rate, f64)> {
     let client = QueueClient::new(ClientConfig {
         endpoints: cluster.endpoints().to_vec(),
         tls: Arc::new(NodeTls::load(&cluster.issue(Role::Edge, "bench")?)?),
         name: "bench".to_owned(),
     });
-    let body = body(octets);
-    led(&client, &body).await?;
+    let body = body(message_bytes);
+    wait_for_leaders(&client, &body).await?;
     let done = Arc::new(AtomicU64::new(0));
     let mut appending = tokio::task::JoinSet::new();
     for worker in 0..in_flight {
@@ -200,19 +204,19 @@ pub(crate) async fn drive(
     }
     tokio::time::sleep(WARM_UP).await;
     let pids = cluster.pids();
-    let look = || {
+    let sample = || {
         let done = done.load(Ordering::Relaxed);
         (done, child::cpu(&pids), child::own_cpu())
     };
-    let ((before, cpu_before, own_before), begun) = (look(), Instant::now());
+    let ((before, cpu_before, own_before), begun) = (sample(), Instant::now());
     while begun.elapsed() < common.duration() {
-        ensure!(go_on.yes(), "interrupted");
+        ensure!(go_on.is_set(), "interrupted");
         tokio::select! {
             ended = appending.join_next() => bail!("an append ended with {ended:?}"),
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
         }
     }
-    let ((after, cpu_after, own_after), seconds) = (look(), begun.elapsed().as_secs_f64());
+    let ((after, cpu_after, own_after), seconds) = (sample(), begun.elapsed().as_secs_f64());
     appending.shutdown().await;
     let entries = (after - before) as f64;
     ensure!(entries > 0.0, "nothing was appended");
@@ -225,7 +229,7 @@ pub(crate) async fn drive(
 }
 
 /// Waits until every shard takes an append.
-async fn led(client: &QueueClient, body: &Bytes) -> Result<()> {
+async fn wait_for_leaders(client: &QueueClient, body: &Bytes) -> Result<()> {
     let view = client.ready(START_LIMIT).await?;
     for shard in 0..view.shards() {
         let id = loop {
@@ -247,9 +251,9 @@ async fn led(client: &QueueClient, body: &Bytes) -> Result<()> {
     Ok(())
 }
 
-fn body(octets: usize) -> Bytes {
+fn body(size: usize) -> Bytes {
     let mut body = b"Subject: measured\r\n\r\n".to_vec();
-    let rest = octets.saturating_sub(body.len());
-    body.extend(bare::noise(rest));
+    let rest = size.saturating_sub(body.len());
+    body.extend(bare::random_bytes(rest));
     body.into()
 }

@@ -21,8 +21,8 @@ use raft::{Config, RawNode, StateRole};
 use replica::wire::raft::{from_wire, to_wire};
 use wal::{Log, LogConfig, LogWriter, WriteTask};
 
-use crate::GoOn;
-use memory::Memory;
+use crate::KeepRunning;
+use memory::MemoryStorage;
 
 mod memory;
 
@@ -33,19 +33,19 @@ const GROUP: u32 = 1;
 /// Raft's clock.
 const TICK: Duration = Duration::from_millis(10);
 /// Entries that stay in memory behind the applied one, for a follower that is a little late.
-const KEPT: u64 = 8192;
+const RETAINED_ENTRIES: u64 = 8192;
 /// A message of entries has at most this many octets.
 const MESSAGE_BYTES: u64 = 1 << 20;
 /// One write of the log has at most about this many octets.
 const WRITE_BYTES: usize = 4 << 20;
 /// Events taken before Raft's output is looked at.
-const EVENTS: usize = 4096;
+const EVENT_BATCH: usize = 4096;
 
 /// What is measured.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// Octets of an entry.
-    pub octets: usize,
+    pub entry_bytes: usize,
     /// Entries that are proposed and not yet committed.
     pub in_flight: usize,
     /// Not counted.
@@ -88,19 +88,19 @@ struct Shared {
 }
 
 /// Measures once, with logs under `dir`.
-pub fn run(dir: &Path, load: Load, go_on: &GoOn) -> Result<Rate> {
+pub fn run(dir: &Path, load: Load, go_on: &KeepRunning) -> Result<Rate> {
     let shared = Arc::new(Shared::default());
     let (mails, peers): (Vec<_>, Vec<_>) = (1..=REPLICAS)
         .map(|_| channel())
-        .map(|(to, mail)| (mail, to))
+        .map(|(to, inbox)| (inbox, to))
         .unzip();
     std::thread::scope(|scope| {
         let replicas: Vec<_> = (1..)
             .zip(mails)
-            .map(|(id, mail)| {
+            .map(|(id, inbox)| {
                 let (peers, shared) = (peers.clone(), shared.clone());
                 let dir = dir.join(format!("bare-{id}"));
-                scope.spawn(move || replica(id, &dir, load, mail, &peers, &shared))
+                scope.spawn(move || replica(id, &dir, load, inbox, &peers, &shared))
             })
             .collect();
         let rate = watch(load, &shared, go_on);
@@ -113,25 +113,25 @@ pub fn run(dir: &Path, load: Load, go_on: &GoOn) -> Result<Rate> {
     })
 }
 
-fn watch(load: Load, shared: &Shared, go_on: &GoOn) -> Result<Rate> {
+fn watch(load: Load, shared: &Shared, go_on: &KeepRunning) -> Result<Rate> {
     let pause = |length: Duration| {
         let until = Instant::now() + length;
-        while go_on.yes() && !shared.stop.load(Ordering::Relaxed) && Instant::now() < until {
+        while go_on.is_set() && !shared.stop.load(Ordering::Relaxed) && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(10));
         }
-        ensure!(go_on.yes(), "interrupted");
+        ensure!(go_on.is_set(), "interrupted");
         Ok(())
     };
     pause(load.warm_up)?;
-    let look = || {
+    let sample = || {
         (
             shared.committed.load(Ordering::Relaxed),
             harness::child::own_cpu(),
         )
     };
-    let ((before, cpu_before), begun) = (look(), Instant::now());
+    let ((before, cpu_before), begun) = (sample(), Instant::now());
     pause(load.measured)?;
-    let ((after, cpu_after), seconds) = (look(), begun.elapsed().as_secs_f64());
+    let ((after, cpu_after), seconds) = (sample(), begun.elapsed().as_secs_f64());
     let entries = (after - before) as f64;
     ensure!(entries > 0.0, "raft and log alone committed nothing");
     Ok(Rate {
@@ -144,7 +144,7 @@ fn replica(
     id: u64,
     dir: &Path,
     load: Load,
-    mail: Receiver<Event>,
+    inbox: Receiver<Event>,
     peers: &[Sender<Event>],
     shared: &Shared,
 ) -> Result<()> {
@@ -154,7 +154,7 @@ fn replica(
     std::thread::scope(|scope| {
         let own = peers[id as usize - 1].clone();
         let log = scope.spawn(move || write(writer, &waiting, peers, &own, load.recycle));
-        let raft = Replica::new(id, load, mail, peers, writes).and_then(|mut r| r.run(shared));
+        let raft = Replica::new(id, load, inbox, peers, writes).and_then(|mut r| r.run(shared));
         // All of them end when one does.
         shared.stop.store(true, Ordering::Relaxed);
         let log = log
@@ -220,9 +220,9 @@ fn send(peers: &[Sender<Event>], messages: Vec<Message>) {
 }
 
 struct Replica<'a> {
-    raw: RawNode<Memory>,
+    raw: RawNode<MemoryStorage>,
     load: Load,
-    mail: Receiver<Event>,
+    inbox: Receiver<Event>,
     peers: &'a [Sender<Event>],
     writes: Sender<Write>,
     body: Bytes,
@@ -239,7 +239,7 @@ impl<'a> Replica<'a> {
     fn new(
         id: u64,
         load: Load,
-        mail: Receiver<Event>,
+        inbox: Receiver<Event>,
         peers: &'a [Sender<Event>],
         writes: Sender<Write>,
     ) -> Result<Replica<'a>> {
@@ -255,17 +255,17 @@ impl<'a> Replica<'a> {
             ..Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let mut raw = RawNode::new(&config, Memory::new(1..=REPLICAS), &logger)?;
+        let mut raw = RawNode::new(&config, MemoryStorage::new(1..=REPLICAS), &logger)?;
         if id == 1 {
             raw.campaign()?;
         }
         Ok(Replica {
             raw,
             load,
-            mail,
+            inbox,
             peers,
             writes,
-            body: Bytes::from(noise(load.octets)),
+            body: Bytes::from(random_bytes(load.entry_bytes)),
             written: 0,
             persisted: 0,
             applied: (0, 0),
@@ -278,12 +278,12 @@ impl<'a> Replica<'a> {
         while !shared.stop.load(Ordering::Relaxed) {
             if !self.raw.has_ready() {
                 let pause = TICK.saturating_sub(ticked.elapsed());
-                if let Ok(event) = self.mail.recv_timeout(pause) {
+                if let Ok(event) = self.inbox.recv_timeout(pause) {
                     self.take(event)?;
                 }
             }
-            for _ in 0..EVENTS {
-                let Ok(event) = self.mail.try_recv() else {
+            for _ in 0..EVENT_BATCH {
+                let Ok(event) = self.inbox.try_recv() else {
                     break;
                 };
                 self.take(event)?;
@@ -354,7 +354,7 @@ impl<'a> Replica<'a> {
         if let Some(state) = &hard_state {
             memory.set_hard_state(state.clone());
         }
-        memory.forget(self.applied.0.saturating_sub(KEPT));
+        memory.compact(self.applied.0.saturating_sub(RETAINED_ENTRIES));
         let after = ready.take_persisted_messages();
         let (number, must_sync) = (ready.number(), ready.must_sync());
         self.raw.advance_append_async(ready);
@@ -378,7 +378,7 @@ impl<'a> Replica<'a> {
         let write = Write {
             task,
             after,
-            truncated: self.raw.store().forgotten(),
+            truncated: self.raw.store().last_compacted(),
         };
         match self.writes.send(write) {
             Ok(()) => Ok(()),
@@ -402,7 +402,7 @@ impl<'a> Replica<'a> {
 }
 
 /// Octets that do not compress (xorshift, always the same).
-pub fn noise(octets: usize) -> Vec<u8> {
+pub fn random_bytes(size: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = || {
         state ^= state << 13;
@@ -410,5 +410,5 @@ pub fn noise(octets: usize) -> Vec<u8> {
         state ^= state << 17;
         state.to_le_bytes()[0]
     };
-    (0..octets).map(|_| next()).collect()
+    (0..size).map(|_| next()).collect()
 }

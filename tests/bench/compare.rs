@@ -7,20 +7,20 @@ use ::harness::netns::Namespace;
 use anyhow::{Result, ensure};
 use clap::Args;
 
-use crate::load::{Bench, Shape, Sink};
+use crate::load::{Bench, LoadShape, Sink};
 use crate::report::Table;
 use crate::systems::{Kind, System};
-use crate::{GoOn, machine};
+use crate::{KeepRunning, machine};
 
 const PAIRS: usize = 10;
 /// Runs of each program in a pair. A shared machine changes its speed within seconds, so the runs are many and short.
 const TURNS: u64 = 12;
 /// Student's t for 95 % and `PAIRS - 1` degrees of freedom.
-const T: f64 = 2.262;
-const SHAPE: Shape = Shape {
-    octets: 10 << 10,
+const STUDENT_T: f64 = 2.262;
+const SHAPE: LoadShape = LoadShape {
+    body_bytes: 10 << 10,
     sessions: 100,
-    keep: true,
+    reuse_connections: true,
 };
 /// Background work of the warm-up ends within this time; it would count against the program that was warmed up last.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -71,7 +71,7 @@ impl Side {
         })
     }
 
-    fn bench<'a>(&'a self, go_on: &'a GoOn) -> Bench<'a> {
+    fn bench<'a>(&'a self, go_on: &'a KeepRunning) -> Bench<'a> {
         Bench {
             namespace: &self.namespace,
             sink: &self.sink,
@@ -82,7 +82,7 @@ impl Side {
 }
 
 /// Measures and prints.
-pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     ::harness::postfix::installed()?;
     machine::facts(&options.dir)?;
     let sides = [
@@ -99,7 +99,7 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     ];
     let benches = sides.each_ref().map(|side| side.bench(go_on));
     for bench in &benches {
-        bench.first(RUN_LIMIT)?;
+        bench.wait_until_relaying(RUN_LIMIT)?;
         // Until the log reuses its segments.
         bench.send(SHAPE, 30 * options.messages, RUN_LIMIT)?;
     }
@@ -108,7 +108,7 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     println!("{}", table.head());
     let mut ratios = [0.0; PAIRS];
     for (pair, ratio) in ratios.iter_mut().enumerate() {
-        ensure!(go_on.yes(), "interrupted");
+        ensure!(go_on.is_set(), "interrupted");
         // Over the whole pair: flushes and compactions go on while the other program has its turn.
         let cpu = |side: usize| ::harness::child::cpu(&benches[side].pids).as_secs_f64();
         let before = [0, 1].map(cpu);
@@ -133,7 +133,7 @@ fn interval(ratios: [f64; PAIRS]) -> [f64; 3] {
     let (logs, count) = (ratios.map(f64::ln), PAIRS as f64);
     let mean = logs.iter().sum::<f64>() / count;
     let squares: f64 = logs.iter().map(|log| (log - mean).powi(2)).sum();
-    let half = T * (squares / (count - 1.0) / count).sqrt();
+    let half = STUDENT_T * (squares / (count - 1.0) / count).sqrt();
     [mean - half, mean, mean + half].map(f64::exp)
 }
 

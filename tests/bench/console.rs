@@ -17,14 +17,14 @@ use tokio::net::TcpStream;
 use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
-use crate::GoOn;
+use crate::KeepRunning;
 use crate::report::median;
 
 const SHARDS: u32 = 16;
 const CONSOLES: usize = 10;
 const DOMAIN: &str = "measured.test";
 /// A step that takes longer hangs.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The aim for one turn.
 const TURN: Duration = Duration::from_secs(4);
 /// Messages that warm the relay up and give the size of a turn.
@@ -75,7 +75,7 @@ impl Console {
             .spawn()?;
         let mut stdout = BufReader::new(process.stdout.as_mut().context("no output")?);
         let mut line = String::new();
-        timeout(PATIENCE, stdout.read_line(&mut line)).await??;
+        timeout(TIMEOUT, stdout.read_line(&mut line)).await??;
         let address = between(&line, "http://", "/")?.to_owned();
         let mut console = Console {
             process,
@@ -96,7 +96,7 @@ impl Console {
         let mut stream = TcpStream::connect(address.as_str()).await?;
         stream.write_all(request.as_bytes()).await?;
         let mut response = String::new();
-        timeout(PATIENCE, stream.read_to_string(&mut response)).await??;
+        timeout(TIMEOUT, stream.read_to_string(&mut response)).await??;
         Ok(response)
     }
 
@@ -106,7 +106,10 @@ impl Console {
         sleep(period.mul_f64(rand::random())).await;
         loop {
             let page = self.get(path, "Postroad-Refresh: 1\r\n").await?;
-            ensure!(is_whole(&page), "{path} failed while polled:\n{page}");
+            ensure!(
+                loaded_without_errors(&page),
+                "{path} failed while polled:\n{page}"
+            );
             sleep(period).await;
         }
     }
@@ -119,7 +122,7 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Result<&'a str> {
 }
 
 /// A page has status 200 even if one of its sections failed.
-fn is_whole(page: &str) -> bool {
+fn loaded_without_errors(page: &str) -> bool {
     let failures = ["The queue does not answer.", "The request failed."];
     page.starts_with("HTTP/1.1 200") && !failures.iter().any(|text| page.contains(text))
 }
@@ -132,16 +135,18 @@ async fn send(cluster: &Cluster, hop: &Sink, count: u64) -> Result<f64> {
         connections: 32,
         ..Load::new(count, &[DOMAIN])
     };
-    Client::start(&cluster.edges, load).done(PATIENCE).await?;
+    Client::start(&cluster.edges, load)
+        .wait_until_done(TIMEOUT)
+        .await?;
     while (hop.count() as u64) < first + count {
-        ensure!(began.elapsed() < PATIENCE, "the mail was not delivered");
+        ensure!(began.elapsed() < TIMEOUT, "the mail was not delivered");
         sleep(Duration::from_millis(5)).await;
     }
     Ok(began.elapsed().as_secs_f64())
 }
 
 /// Measures and prints.
-pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let hop = Sink::start().await?;
     let spec = Spec {
         queues: 1,
@@ -153,7 +158,7 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     let mut cluster = Cluster::prepare(spec.with("queue-1", &["--disk-bytes", DISK_BYTES]))?;
     cluster.spawn("queue-1")?;
     cluster.ready("queue-1").await?;
-    cluster.terminate("queue-1", PATIENCE).await?;
+    cluster.terminate("queue-1", TIMEOUT).await?;
     let began = Instant::now();
     let old = fill::history(&cluster.data("queue-1").join("history"), options, go_on)?;
     println!("{options:?}\nfilled the history in {:.0?}", began.elapsed());
@@ -172,7 +177,7 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     let (appender, began) = (cluster.appender()?, Instant::now());
     // Appending held items needs the same version of the state machine as records do.
     while !appender.records().available() {
-        ensure!(began.elapsed() < PATIENCE, "the queue keeps an old format");
+        ensure!(began.elapsed() < TIMEOUT, "the queue keeps an old format");
         sleep(Duration::from_millis(20)).await;
     }
     let queued = fill::queue(&appender, options, go_on).await?;
@@ -209,7 +214,11 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
             let began = Instant::now();
             let page = consoles[0].get(path, "").await?;
             times += &format!("{:6.2} s", began.elapsed().as_secs_f64());
-            times += if is_whole(&page) { "" } else { " (FAILED)" };
+            times += if loaded_without_errors(&page) {
+                ""
+            } else {
+                " (FAILED)"
+            };
         }
         println!("{times}  {path}");
     }
@@ -226,7 +235,7 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     for round in 0..options.rounds {
         let mut rates = [0.0; 2];
         for turn in [round % 2, 1 - round % 2] {
-            ensure!(go_on.yes(), "interrupted");
+            ensure!(go_on.is_set(), "interrupted");
             let mut polls = Vec::new();
             for &(console, path, period) in &open {
                 polls.push(console.poll(path, period));

@@ -18,14 +18,14 @@ use proto::client::{AppendResult, QueueClient};
 use proto::v1::append_request::What;
 use serde_json::json;
 
-use crate::{GoOn, bare};
+use crate::{KeepRunning, bare};
 
 /// Between two probes of a shard: the resolution of what is measured.
 const PROBE_EVERY: Duration = Duration::from_millis(5);
 /// A shard without a leader for so long is a failure, not a figure.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// After a node is back and before the next kill: its replicas catch up, clients connect.
-const CALM: Duration = Duration::from_millis(1500);
+const SETTLE_TIME: Duration = Duration::from_millis(1500);
 /// Where all mail goes.
 const DOMAIN: &str = "d0.test";
 
@@ -47,10 +47,10 @@ pub struct Options {
 }
 
 /// When each shard accepted an append: when that was begun, and when it was answered.
-type Accepted = Arc<Mutex<Vec<(Instant, Instant)>>>;
+type AppendTimes = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
 /// Measures and prints.
-pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let sink = Sink::start().await?;
     let spec = Spec {
         edges: 0,
@@ -60,9 +60,11 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     };
     let mut cluster = Cluster::start(spec).await?;
     let client = cluster.appender()?;
-    client.ready(PATIENCE).await?;
+    client.ready(TIMEOUT).await?;
     let stop = Arc::new(AtomicBool::new(false));
-    let accepted: Vec<Accepted> = (0..options.shards).map(|_| Accepted::default()).collect();
+    let accepted: Vec<AppendTimes> = (0..options.shards)
+        .map(|_| AppendTimes::default())
+        .collect();
     let mut tasks = tokio::task::JoinSet::new();
     for (shard, accepted) in (0..options.shards).zip(&accepted) {
         tasks.spawn(probe(client.clone(), shard, accepted.clone(), stop.clone()));
@@ -70,10 +72,10 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     tasks.spawn(load(client.clone(), options.clone(), stop.clone()));
     let mut times = Vec::new();
     for kill in 1..=options.kills {
-        ensure!(go_on.yes(), "interrupted");
-        tokio::time::sleep(CALM).await;
-        let victim = cluster.leads_most(&client).await?;
-        let led = cluster.led_by(&client, &victim);
+        ensure!(go_on.is_set(), "interrupted");
+        tokio::time::sleep(SETTLE_TIME).await;
+        let victim = cluster.busiest_leader(&client).await?;
+        let led = cluster.shards_led_by(&client, &victim);
         let at = Instant::now();
         cluster.kill(&victim)?;
         let mut worst = Duration::ZERO;
@@ -105,7 +107,7 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
 }
 
 /// How long after `at` a shard accepted an append that was begun since.
-async fn first_after(accepted: &Accepted, at: Instant) -> Result<Duration> {
+async fn first_after(accepted: &AppendTimes, at: Instant) -> Result<Duration> {
     loop {
         {
             let mut all = accepted.lock().unwrap_or_else(PoisonError::into_inner);
@@ -114,12 +116,12 @@ async fn first_after(accepted: &Accepted, at: Instant) -> Result<Duration> {
             }
             all.clear();
         }
-        ensure!(at.elapsed() < PATIENCE, "it takes nothing for {PATIENCE:?}");
+        ensure!(at.elapsed() < TIMEOUT, "it takes nothing for {TIMEOUT:?}");
         tokio::time::sleep(PROBE_EVERY).await;
     }
 }
 
-async fn probe(client: QueueClient, shard: u32, accepted: Accepted, stop: Arc<AtomicBool>) {
+async fn probe(client: QueueClient, shard: u32, accepted: AppendTimes, stop: Arc<AtomicBool>) {
     let body = Bytes::from_static(b"Subject: probe\r\nX-Id: 0\r\n\r\n");
     let view = client.view();
     while !stop.load(Ordering::Relaxed) {
@@ -149,7 +151,7 @@ async fn probe(client: QueueClient, shard: u32, accepted: Accepted, stop: Arc<At
 
 async fn load(client: QueueClient, options: Options, stop: Arc<AtomicBool>) {
     let mut body = b"Subject: load\r\nX-Id: 1\r\n\r\n".to_vec();
-    body.extend(bare::noise(options.octets));
+    body.extend(bare::random_bytes(options.octets));
     let body = Bytes::from(body);
     let mut tick = tokio::time::interval(Duration::from_secs(1) / options.load.max(1));
     let mut under_way = tokio::task::JoinSet::new();

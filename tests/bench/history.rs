@@ -16,12 +16,12 @@ use harness::program::{DISK_BYTES, start};
 use serde_json::{Value, json};
 
 use self::week::{COLUMNS, Week};
-use crate::{GoOn, machine};
+use crate::{KeepRunning, machine};
 
 /// Rows of the report that are compared.
 const TOP: usize = 1_000;
 /// Octets on disk that the design allows for one event.
-const PLANNED_OCTETS: u64 = 80;
+const PLANNED_BYTES: u64 = 80;
 /// A start that takes longer hangs.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
@@ -66,7 +66,7 @@ impl Relay {
         command.args(["--hostname", "postroad.test", "--disk-bytes", DISK_BYTES]);
         let (mut process, begun) = (start(logs, "up", &mut command)?, Instant::now());
         loop {
-            let running = process.ended()?.is_none();
+            let running = process.try_wait()?.is_none();
             let log = fs::read_to_string(logs.join("up.log"))?;
             if log.contains("postroad accepts") {
                 return Ok(process);
@@ -103,7 +103,7 @@ impl Relay {
 }
 
 /// Measures and prints.
-pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let machine = machine::facts(&options.dir)?;
     let dir = tempfile::tempdir_in(&options.dir)?;
     let program = match &options.postroad {
@@ -128,9 +128,9 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
         written.events == expected,
         "{expected} events were expected, but the history has {written:?}"
     );
-    let octets_per_event = written.octets as f64 / written.events as f64;
+    let bytes_per_event = written.disk_bytes as f64 / written.events as f64;
     println!(
-        "{expected} events take {octets_per_event:.1} octets each; the plan is {PLANNED_OCTETS}"
+        "{expected} events take {bytes_per_event:.1} octets each; the plan is {PLANNED_BYTES}"
     );
 
     let begun = Instant::now();
@@ -166,7 +166,7 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     }
     let all = json!({
         "bench": "history", "machine": machine, "messages": options.messages, "shards": options.shards,
-        "events": written.events, "octets_per_event": octets_per_event, "octets_planned": PLANNED_OCTETS,
+        "events": written.events, "octets_per_event": bytes_per_event, "octets_planned": PLANNED_BYTES,
         "domains": week.domains.len(), "equal_rows": TOP.min(week.domains.len()), "start_seconds": start_seconds,
         "slowest_seconds": {"trace_id": traces[0], "trace_message_id": traces[1], "trace_to": traces[2], "report": report},
         "rss_idle": rss_idle, "rss_after": memory(&process, "VmRSS:")?, "rss_peak": memory(&process, "VmHWM:")?,

@@ -9,7 +9,7 @@ use harness::program::{Cluster, relay_to};
 
 use crate::load::{Bench, SINK_PORT, SYSTEM, Sink};
 use crate::systems::QUEUE_PORT;
-use crate::{Common, GoOn, machine};
+use crate::{Common, KeepRunning, machine};
 
 /// As a RelayCluster has by default.
 const SHARDS: u32 = 16;
@@ -19,7 +19,7 @@ const SETTLING: Duration = Duration::from_secs(15);
 const MEASURED: Duration = Duration::from_secs(30);
 
 /// Measures and prints.
-pub fn run(common: &Common, go_on: &GoOn) -> Result<()> {
+pub fn run(common: &Common, go_on: &KeepRunning) -> Result<()> {
     harness::postfix::installed()?;
     let program = common.program()?;
     machine::facts(&common.dir)?;
@@ -38,7 +38,7 @@ pub fn run(common: &Common, go_on: &GoOn) -> Result<()> {
         pids: cluster.pids(),
         go_on,
     };
-    bench.first(Duration::from_secs(60))?;
+    bench.wait_until_relaying(Duration::from_secs(60))?;
     wait(SETTLING, go_on)?;
     let used = || -> Vec<Duration> { bench.pids.iter().map(|pid| child::cpu(&[*pid])).collect() };
     let (before, begun) = (used(), Instant::now());
@@ -55,10 +55,10 @@ pub fn run(common: &Common, go_on: &GoOn) -> Result<()> {
     Ok(())
 }
 
-fn wait(time: Duration, go_on: &GoOn) -> Result<()> {
+fn wait(time: Duration, go_on: &KeepRunning) -> Result<()> {
     let until = Instant::now() + time;
     while Instant::now() < until {
-        ensure!(go_on.yes(), "interrupted");
+        ensure!(go_on.is_set(), "interrupted");
         std::thread::sleep(Duration::from_millis(250));
     }
     Ok(())

@@ -13,11 +13,11 @@ use harness::netns::Namespace;
 use crate::load::{Bench, SYSTEM, Sink};
 use crate::report::Table;
 use crate::systems::{Kind, System};
-use crate::{Common, GoOn, machine};
+use crate::{Common, KeepRunning, machine};
 
 /// Messages in each run, and as many bare writes.
 const MESSAGES: usize = 1_000;
-const OCTETS: usize = 10 << 10;
+const MESSAGE_BYTES: usize = 10 << 10;
 /// A system takes mail, and answers a command, after this long at most.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -37,7 +37,7 @@ pub struct Options {
 }
 
 /// Measures and prints.
-pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     harness::postfix::installed()?;
     let common = &options.common;
     let program = common.program()?;
@@ -62,10 +62,10 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
             pids: system.pids(),
             go_on,
         };
-        bench.first(LIMIT)?;
+        bench.wait_until_relaying(LIMIT)?;
         let (mut replies, mut syncs) = (Vec::new(), Vec::new());
         for _ in 0..common.runs() {
-            ensure!(go_on.yes(), "interrupted");
+            ensure!(go_on.is_set(), "interrupted");
             replies.extend(namespace.enter(time_replies)??);
             syncs.extend(time_syncs(&common.dir)?);
         }
@@ -95,7 +95,7 @@ fn time_replies() -> Result<Vec<Duration>> {
         ensure!(reply.starts_with(code), "expected {code}, got {reply:?}");
         Ok(begun.elapsed())
     };
-    let body = format!("{}\r\n", "x".repeat(62)).repeat(OCTETS / 64);
+    let body = format!("{}\r\n", "x".repeat(62)).repeat(MESSAGE_BYTES / 64);
     let content = format!("From: <sender@origin.test>\r\nSubject: latency\r\n\r\n{body}.\r\n");
     ask("", "220")?;
     ask("HELO client.test\r\n", "250")?;
@@ -113,7 +113,7 @@ fn time_syncs(dir: &Path) -> Result<Vec<Duration>> {
     let file = tempfile::tempfile_in(dir)?;
     let one = |number: usize| {
         let begun = Instant::now();
-        file.write_all_at(&[b'x'; OCTETS], (number * OCTETS) as u64)?;
+        file.write_all_at(&[b'x'; MESSAGE_BYTES], (number * MESSAGE_BYTES) as u64)?;
         file.sync_data()?;
         Ok(begun.elapsed())
     };

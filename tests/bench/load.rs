@@ -11,26 +11,26 @@ use anyhow::{Context, Result, bail, ensure};
 use harness::child::{self, Process};
 use harness::netns::Namespace;
 
-use crate::GoOn;
+use crate::KeepRunning;
 
 /// Where every system listens, in its own namespace.
 pub const SYSTEM: &str = "127.0.0.1:2525";
 /// Where the sink listens.
 pub const SINK_PORT: u16 = 2526;
 /// What comes after the last message has arrived (settles, removal from the queue) is counted too.
-const AFTERMATH: Duration = Duration::from_millis(500);
+const CLEANUP_TIME: Duration = Duration::from_millis(500);
 /// Between two looks at the sink's counter.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// How messages are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct LoadShape {
     /// Octets of content after the header.
-    pub octets: u32,
+    pub body_bytes: u32,
     /// SMTP sessions at a time.
     pub sessions: u32,
     /// Messages follow each other over the same connections.
-    pub keep: bool,
+    pub reuse_connections: bool,
 }
 
 /// What a run was.
@@ -45,9 +45,9 @@ pub struct Run {
     /// CPU time of the system under test, seconds.
     pub cpu: f64,
     /// CPU time of smtp-source and smtp-sink, seconds.
-    pub tools: f64,
+    pub tools_cpu: f64,
     /// Messages that came more than once.
-    pub extra: u64,
+    pub duplicates: u64,
 }
 
 /// smtp-sink, which counts.
@@ -116,26 +116,26 @@ pub struct Bench<'a> {
     pub sink: &'a Sink,
     /// Processes of the system.
     pub pids: Vec<u32>,
-    /// See [`GoOn`].
-    pub go_on: &'a GoOn,
+    /// See [`KeepRunning`].
+    pub go_on: &'a KeepRunning,
 }
 
 impl Bench<'_> {
     /// Waits until a message passes: a system that has just been started may refuse some.
-    pub fn first(&self, limit: Duration) -> Result<()> {
+    pub fn wait_until_relaying(&self, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
-        let one = Shape {
-            octets: 100,
+        let one = LoadShape {
+            body_bytes: 100,
             sessions: 1,
-            keep: false,
+            reuse_connections: false,
         };
         loop {
             let before = self.sink.count();
             if self.source(one, 1, Duration::from_secs(10)).is_ok() {
                 let left = until.saturating_duration_since(Instant::now());
-                return self.arrived(before + 1, left.max(Duration::from_secs(5)));
+                return self.wait_for_count(before + 1, left.max(Duration::from_secs(5)));
             }
-            ensure!(self.go_on.yes(), "interrupted");
+            ensure!(self.go_on.is_set(), "interrupted");
             ensure!(
                 Instant::now() < until,
                 "the system takes no mail after {} s",
@@ -146,7 +146,7 @@ impl Bench<'_> {
     }
 
     /// Sends so many messages and waits until the sink has them.
-    pub fn send(&self, shape: Shape, messages: u64, limit: Duration) -> Result<Run> {
+    pub fn send(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<Run> {
         let before = self.sink.count();
         let tools = [self.sink.process.pid()];
         let (cpu, sink_cpu) = (child::cpu(&self.pids), child::cpu(&tools));
@@ -154,61 +154,61 @@ impl Bench<'_> {
         // Arrival is watched while it is sent: some systems are done before smtp-source is.
         let (source, ended) = std::thread::scope(|scope| {
             let waiter = scope.spawn(|| {
-                let arrived = self.arrived(before + messages, limit);
-                (arrived, begun.elapsed())
+                let wait_for_count = self.wait_for_count(before + messages, limit);
+                (wait_for_count, begun.elapsed())
             });
             let source = self.source(shape, messages, limit);
             let accepted = begun.elapsed();
             (source.map(|cpu| (cpu, accepted)), waiter.join())
         });
         let (source_cpu, accepted) = source?;
-        let Ok((arrived, elapsed)) = ended else {
+        let Ok((wait_for_count, elapsed)) = ended else {
             bail!("the thread that watches the sink has panicked");
         };
-        arrived?;
-        std::thread::sleep(AFTERMATH);
+        wait_for_count?;
+        std::thread::sleep(CLEANUP_TIME);
         let tools_cpu = source_cpu + child::cpu(&tools).saturating_sub(sink_cpu);
         Ok(Run {
             messages,
             seconds: elapsed.as_secs_f64(),
             accepted_seconds: accepted.as_secs_f64(),
             cpu: child::cpu(&self.pids).saturating_sub(cpu).as_secs_f64(),
-            tools: tools_cpu.as_secs_f64(),
-            extra: self.sink.count() - before - messages,
+            tools_cpu: tools_cpu.as_secs_f64(),
+            duplicates: self.sink.count() - before - messages,
         })
     }
 
     /// Runs smtp-source to its end and gives its CPU time.
-    fn source(&self, shape: Shape, messages: u64, limit: Duration) -> Result<Duration> {
+    fn source(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<Duration> {
         let before = child::reaped_cpu();
         let mut command = self.namespace.command("smtp-source");
         command
             .args(["-C", "20", "-M", "client.test"])
             .args(["-f", "sender@origin.test", "-t", "someone@example.com"])
-            .args(["-l", &shape.octets.to_string()])
+            .args(["-l", &shape.body_bytes.to_string()])
             .args(["-s", &shape.sessions.to_string()])
             .args(["-m", &messages.to_string()])
-            .args(shape.keep.then_some("-d"))
+            .args(shape.reuse_connections.then_some("-d"))
             .arg(SYSTEM)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let mut source = Process::start("smtp-source", &mut command)?;
-        let status = source.wait(limit, || self.go_on.yes())?;
+        let status = source.wait(limit, || self.go_on.is_set())?;
         if !status.success() {
-            let mut said = String::new();
+            let mut stderr = String::new();
             if let Some(mut output) = source.child().stderr.take() {
-                output.read_to_string(&mut said)?;
+                output.read_to_string(&mut stderr)?;
             }
-            bail!("smtp-source failed: {}", said.trim());
+            bail!("smtp-source failed: {}", stderr.trim());
         }
         Ok(child::reaped_cpu().saturating_sub(before))
     }
 
-    fn arrived(&self, wanted: u64, limit: Duration) -> Result<()> {
+    fn wait_for_count(&self, wanted: u64, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
         while self.sink.count() < wanted {
-            ensure!(self.go_on.yes(), "interrupted");
+            ensure!(self.go_on.is_set(), "interrupted");
             if Instant::now() > until {
                 bail!(
                     "{} message(s) did not arrive within {} s",
@@ -216,7 +216,7 @@ impl Bench<'_> {
                     limit.as_secs()
                 );
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }

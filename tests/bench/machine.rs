@@ -9,9 +9,9 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 /// How long each kind of flush is tried.
-const TRY: Duration = Duration::from_secs(1);
+const MEASURE_TIME: Duration = Duration::from_secs(1);
 /// One write, bytes: a small message.
-const WRITE: usize = 4096;
+const WRITE_BYTES: usize = 4096;
 /// The file that is written again and again, bytes.
 const FILE: u64 = 16 << 20;
 
@@ -49,17 +49,17 @@ pub fn facts(dir: &Path) -> Result<Value> {
 }
 
 /// Flushes a second, by one thread.
-fn flushes(dir: &Path, there: bool) -> Result<f64> {
+fn flushes(dir: &Path, preallocated: bool) -> Result<f64> {
     let file = tempfile::tempfile_in(dir)?;
-    if there {
+    if preallocated {
         file.write_all_at(&vec![0; FILE as usize], 0)?;
         file.sync_all()?;
     }
-    let page = [0x5a; WRITE];
+    let page = [0x5a; WRITE_BYTES];
     let (begun, mut count) = (Instant::now(), 0_u64);
-    while begun.elapsed() < TRY {
-        let at = count * WRITE as u64;
-        file.write_all_at(&page, if there { at % FILE } else { at })?;
+    while begun.elapsed() < MEASURE_TIME {
+        let at = count * WRITE_BYTES as u64;
+        file.write_all_at(&page, if preallocated { at % FILE } else { at })?;
         file.sync_data()?;
         count += 1;
     }

@@ -125,10 +125,10 @@ impl Common {
 
 /// False as soon as someone wants it to end: what waits looks at it, and all that was started is taken away in order.
 #[derive(Clone, Debug)]
-struct GoOn(Arc<AtomicBool>);
+struct KeepRunning(Arc<AtomicBool>);
 
-impl GoOn {
-    fn yes(&self) -> bool {
+impl KeepRunning {
+    fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -145,7 +145,7 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let go_on = GoOn(Arc::new(AtomicBool::new(true)));
+    let go_on = KeepRunning(Arc::new(AtomicBool::new(true)));
     let stop = go_on.clone();
     runtime.spawn(async move {
         if interrupted().await.is_ok() {

@@ -15,14 +15,14 @@ use harness::queue;
 use proto::client::{AppendResult, QueueClient};
 use serde_json::json;
 
-use crate::{GoOn, bare};
+use crate::{KeepRunning, bare};
 
 /// Appends that wait for their answer at a time.
 const IN_FLIGHT: usize = 128;
 /// How long a rate is measured.
 const MEASURED: Duration = Duration::from_secs(5);
 /// For the restart.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Domains of the mail that waits.
 const DESTINATIONS: u64 = 1_000;
 
@@ -41,7 +41,7 @@ pub struct Options {
 }
 
 /// Measures and prints.
-pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let sink = Sink::start().await?;
     let spec = Spec {
         queues: options.replicas,
@@ -51,16 +51,18 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     };
     let mut cluster = Cluster::start_without(spec, "delivery").await?;
     let client = cluster.appender()?;
-    client.ready(PATIENCE).await?;
+    client.ready(TIMEOUT).await?;
     let mut body = b"Subject: parked\r\nX-Id: 1\r\n\r\n".to_vec();
-    body.extend(bare::noise(options.octets.saturating_sub(body.len())));
+    body.extend(bare::random_bytes(
+        options.octets.saturating_sub(body.len()),
+    ));
     let body = Bytes::from(body);
     let done = Arc::new(AtomicU64::new(0));
     let mut appending = appenders(&client, &body, &done);
     let empty = rate(&done, go_on).await?;
     let rss_empty = rss(&mut cluster)?;
     while done.load(Ordering::Relaxed) < options.messages {
-        ensure!(go_on.yes(), "interrupted");
+        ensure!(go_on.is_set(), "interrupted");
         if let Some(ended) = appending.try_join_next() {
             bail!("an append ended with {ended:?}");
         }
@@ -83,8 +85,8 @@ pub async fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     }
     while sink.count() == 0 {
         ensure!(
-            begun.elapsed() < PATIENCE,
-            "nothing is granted after {PATIENCE:?}"
+            begun.elapsed() < TIMEOUT,
+            "nothing is granted after {TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -126,9 +128,9 @@ fn appenders(
 }
 
 /// Messages a second over [`MEASURED`].
-async fn rate(done: &AtomicU64, go_on: &GoOn) -> Result<f64> {
+async fn rate(done: &AtomicU64, go_on: &KeepRunning) -> Result<f64> {
     tokio::time::sleep(Duration::from_secs(1)).await;
-    ensure!(go_on.yes(), "interrupted");
+    ensure!(go_on.is_set(), "interrupted");
     let (before, begun) = (done.load(Ordering::Relaxed), Instant::now());
     tokio::time::sleep(MEASURED).await;
     let count = done.load(Ordering::Relaxed) - before;

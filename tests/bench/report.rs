@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_middle_of_values() {
+    fn median_of_odd_even_and_empty_input() {
         assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(vec![4.0, 1.0]), 2.5);
         assert!(median(vec![]).is_nan());

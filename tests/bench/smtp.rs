@@ -8,10 +8,10 @@ use clap::Args;
 use harness::netns::Namespace;
 use serde_json::{Value, json};
 
-use crate::load::{Bench, Run, Shape, Sink};
+use crate::load::{Bench, LoadShape, Run, Sink};
 use crate::report::{Table, median};
 use crate::systems::{Kind, System};
-use crate::{Common, GoOn, machine};
+use crate::{Common, KeepRunning, machine};
 
 /// A system that has been started takes mail after this long at most.
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ pub struct Options {
 }
 
 impl Options {
-    fn shapes(&self) -> Vec<Shape> {
+    fn shapes(&self) -> Vec<LoadShape> {
         fn or<T: Clone>(given: &[T], quick: bool, short: &[T], all: &[T]) -> Vec<T> {
             let chosen = match (given.is_empty(), quick) {
                 (false, _) => given,
@@ -62,10 +62,10 @@ impl Options {
         for octets in or(&self.octets, quick, &[10240], &[4096, 10240]) {
             for sessions in or(&self.sessions, quick, &[100], &[1, 20, 100]) {
                 for keep in or(&self.keep, quick, &[true], &[true, false]) {
-                    shapes.push(Shape {
-                        octets,
+                    shapes.push(LoadShape {
+                        body_bytes: octets,
                         sessions,
-                        keep,
+                        reuse_connections: keep,
                     });
                 }
             }
@@ -86,7 +86,7 @@ struct Cell {
 }
 
 /// Measures and prints.
-pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
+pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     harness::postfix::installed()?;
     let common = &options.common;
     let program = common.program()?;
@@ -108,8 +108,8 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     let (mut cells, mut failed) = (Vec::new(), 0);
     for shape in options.shapes() {
         let mut base = None;
-        let all = in_turns(shape, options, &program, go_on);
-        ensure!(go_on.yes(), "interrupted");
+        let all = run_interleaved(shape, options, &program, go_on);
+        ensure!(go_on.is_set(), "interrupted");
         for (&kind, cell) in options.systems.iter().zip(all) {
             let cell = match cell {
                 Ok(cell) => cell,
@@ -123,8 +123,8 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
                 base = Some(cell.rate);
             }
             let ratio = base.map(|base| cell.rate / base);
-            println!("{}", table.row(&texts(kind, shape, &cell, ratio)));
-            cells.push(figures(kind, shape, &cell, ratio));
+            println!("{}", table.row(&table_row(kind, shape, &cell, ratio)));
+            cells.push(to_json(kind, shape, &cell, ratio));
         }
     }
     let all = json!({"bench": "smtp", "machine": facts, "runs": common.runs(), "cells": cells});
@@ -133,11 +133,11 @@ pub fn run(options: &Options, go_on: &GoOn) -> Result<()> {
     Ok(())
 }
 
-fn texts(kind: Kind, shape: Shape, cell: &Cell, ratio: Option<f64>) -> Vec<String> {
+fn table_row(kind: Kind, shape: LoadShape, cell: &Cell, ratio: Option<f64>) -> Vec<String> {
     vec![
-        shape.octets.to_string(),
+        shape.body_bytes.to_string(),
         shape.sessions.to_string(),
-        if shape.keep { "yes" } else { "no" }.to_owned(),
+        if shape.reuse_connections { "yes" } else { "no" }.to_owned(),
         kind.name().to_owned(),
         format!("{:.0}", cell.rate),
         format!("{:.0}", cell.accepted_rate),
@@ -149,9 +149,9 @@ fn texts(kind: Kind, shape: Shape, cell: &Cell, ratio: Option<f64>) -> Vec<Strin
     ]
 }
 
-fn figures(kind: Kind, shape: Shape, cell: &Cell, ratio: Option<f64>) -> Value {
+fn to_json(kind: Kind, shape: LoadShape, cell: &Cell, ratio: Option<f64>) -> Value {
     json!({
-        "system": kind.name(), "octets": shape.octets, "sessions": shape.sessions, "kept": shape.keep,
+        "system": kind.name(), "octets": shape.body_bytes, "sessions": shape.sessions, "kept": shape.reuse_connections,
         "per_second": cell.rate, "accepted_per_second": cell.accepted_rate, "cpu_ms": cell.cpu_ms,
         "tools_ms": cell.tools_ms, "times_postfix": ratio, "messages": cell.messages, "twice": cell.extra,
         "each": cell.rates,
@@ -159,14 +159,21 @@ fn figures(kind: Kind, shape: Shape, cell: &Cell, ratio: Option<f64>) -> Value {
 }
 
 /// Starts all systems, and gives each one run in every round, so that a change of the machine's speed meets them alike.
-fn in_turns(shape: Shape, options: &Options, program: &Path, go_on: &GoOn) -> Vec<Result<Cell>> {
+fn run_interleaved(
+    shape: LoadShape,
+    options: &Options,
+    program: &Path,
+    go_on: &KeepRunning,
+) -> Vec<Result<Cell>> {
     let start = |kind: &Kind| Candidate::start(*kind, shape, options, program, go_on);
     let mut all: Vec<_> = options.systems.iter().map(start).collect();
     for _ in 0..options.common.runs() {
         let run = |one: Result<Candidate>| one?.run(shape, options, go_on);
         all = all.into_iter().map(run).collect();
     }
-    all.into_iter().map(|one| Ok(summed(&one?.runs))).collect()
+    all.into_iter()
+        .map(|one| Ok(summarize_runs(&one?.runs)))
+        .collect()
 }
 
 /// A system that is being measured.
@@ -183,10 +190,10 @@ struct Candidate {
 impl Candidate {
     fn start(
         kind: Kind,
-        shape: Shape,
+        shape: LoadShape,
         options: &Options,
         program: &Path,
-        go_on: &GoOn,
+        go_on: &KeepRunning,
     ) -> Result<Candidate> {
         let namespace = Namespace::new()?;
         let mut candidate = Candidate {
@@ -197,7 +204,7 @@ impl Candidate {
             runs: Vec::new(),
         };
         let bench = candidate.bench(go_on);
-        bench.first(START_LIMIT)?;
+        bench.wait_until_relaying(START_LIMIT)?;
         let warm_up = bench.send(
             shape,
             WARM_UP + u64::from(shape.sessions) * 5,
@@ -207,7 +214,7 @@ impl Candidate {
         Ok(candidate)
     }
 
-    fn bench<'a>(&'a self, go_on: &'a GoOn) -> Bench<'a> {
+    fn bench<'a>(&'a self, go_on: &'a KeepRunning) -> Bench<'a> {
         Bench {
             namespace: &self.namespace,
             sink: &self.sink,
@@ -216,7 +223,12 @@ impl Candidate {
         }
     }
 
-    fn run(mut self, shape: Shape, options: &Options, go_on: &GoOn) -> Result<Candidate> {
+    fn run(
+        mut self,
+        shape: LoadShape,
+        options: &Options,
+        go_on: &KeepRunning,
+    ) -> Result<Candidate> {
         let before = self.runs.last().or(self.warm_up.as_ref());
         let rate = before.map_or(0.0, |run| run.messages as f64 / run.seconds);
         let fitting = (rate * options.common.duration().as_secs_f64()) as u64;
@@ -234,15 +246,15 @@ fn limit(options: &Options) -> Duration {
     options.common.duration() * 4 + Duration::from_secs(60)
 }
 
-fn summed(runs: &[Run]) -> Cell {
+fn summarize_runs(runs: &[Run]) -> Cell {
     let of = |what: fn(&Run) -> f64| median(runs.iter().map(what).collect());
     Cell {
         rate: of(|run| run.messages as f64 / run.seconds),
         accepted_rate: of(|run| run.messages as f64 / run.accepted_seconds),
         cpu_ms: of(|run| run.cpu * 1e3 / run.messages as f64),
-        tools_ms: of(|run| run.tools * 1e3 / run.messages as f64),
+        tools_ms: of(|run| run.tools_cpu * 1e3 / run.messages as f64),
         messages: runs.iter().map(|run| run.messages).sum(),
-        extra: runs.iter().map(|run| run.extra).sum(),
+        extra: runs.iter().map(|run| run.duplicates).sum(),
         rates: runs
             .iter()
             .map(|run| run.messages as f64 / run.seconds)

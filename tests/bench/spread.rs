@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::append::drive;
 use crate::bare::Rate;
 use crate::report::{Table, median};
-use crate::{Common, GoOn, machine};
+use crate::{Common, KeepRunning, machine};
 
 /// Client ports of the queue nodes; their peer ports follow. Below those that Linux gives to outgoing connections.
 const PORT: u16 = 27_300;
@@ -39,13 +39,17 @@ pub struct Options {
 }
 
 /// Measures and prints.
-pub fn run(options: &Options, go_on: &GoOn, runtime: &tokio::runtime::Runtime) -> Result<()> {
+pub fn run(
+    options: &Options,
+    go_on: &KeepRunning,
+    runtime: &tokio::runtime::Runtime,
+) -> Result<()> {
     let common = &options.common;
     let facts = machine::facts(&common.dir)?;
     let mut rates: [Vec<Rate>; NODES.len()] = Default::default();
     for _ in 0..common.runs() {
         for (nodes, rates) in NODES.iter().zip(&mut rates) {
-            rates.push(runtime.block_on(one(options, *nodes, go_on))?);
+            rates.push(runtime.block_on(measure(options, *nodes, go_on))?);
         }
     }
     println!(
@@ -84,7 +88,7 @@ pub fn run(options: &Options, go_on: &GoOn, runtime: &tokio::runtime::Runtime) -
 }
 
 /// One run with so many queue nodes.
-async fn one(options: &Options, nodes: u16, go_on: &GoOn) -> Result<Rate> {
+async fn measure(options: &Options, nodes: u16, go_on: &KeepRunning) -> Result<Rate> {
     let common = &options.common;
     let program = common.program()?;
     let dir = tempfile::Builder::new()

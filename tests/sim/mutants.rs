@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use sim::{Bug, Profile, Search, all_bugs, hunt, number_from};
+use sim::{Bug, Profile, Search, all_bugs, env_number, find_failing_seed};
 
 /// Seeds that a planted bug may survive.
 const SEEDS: u64 = 2000;
@@ -15,12 +15,12 @@ const SEEDS: u64 = 2000;
 const TEXT_MAX: usize = 110;
 
 fn main() -> ExitCode {
-    let seeds = number_from("SEEDS").unwrap_or(SEEDS);
+    let seeds = env_number("SEEDS").unwrap_or(SEEDS);
     let begun = Instant::now();
     let mut missed = 0;
     println!("| bug | profile | first seed | how it shows |\n|---|---|---|---|");
     let wanted = std::env::var("BUG").ok();
-    let elsewhere = std::env::var("PROFILE").ok().map(|name| {
+    let profile_override = std::env::var("PROFILE").ok().map(|name| {
         let named = |profile: &Profile| profile.name() == name;
         let profile = Profile::ALL.into_iter().find(named);
         profile.unwrap_or_else(|| panic!("there is no profile {name}"))
@@ -35,14 +35,14 @@ fn main() -> ExitCode {
             scope.spawn(|| {
                 let number = || next.fetch_add(1, Ordering::Relaxed);
                 while let Some((bug, line)) = work.get(number()) {
-                    let search = elsewhere.map_or(bug.search, Search::Seeds);
-                    let _ = line.set(hunt(&Bug { search, ..**bug }, seeds));
+                    let search = profile_override.map_or(bug.search, Search::Seeds);
+                    let _ = line.set(find_failing_seed(&Bug { search, ..**bug }, seeds));
                 }
             });
         }
         for (bug, line) in &work {
             let (name, what) = (bug.name, bug.what);
-            let profile = elsewhere.map_or(bug.search, Search::Seeds).name();
+            let profile = profile_override.map_or(bug.search, Search::Seeds).name();
             match line.wait() {
                 Some((seed, error)) => {
                     let line = error.lines().next().unwrap_or_default();

@@ -54,10 +54,10 @@ use report::Report;
 use world::{Spec, World};
 
 /// Mail that nothing holds up arrives within this time, on a machine that does other things as well.
-const SOON: Duration = Duration::from_secs(30);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a test where it can be run.
-fn with(spec: Spec, test: impl FnOnce(&mut World) -> Result<()>) {
+fn with_world(spec: Spec, test: impl FnOnce(&mut World) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;
@@ -84,8 +84,8 @@ fn content(subject: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_message_of_swaks_arrives_octet_for_octet() {
-    with(Spec::default(), |world| {
+fn swaks_message_arrives_unchanged() {
+    with_world(Spec::default(), |world| {
         let sent = content("octets");
         world.swaks(
             world.edge(),
@@ -93,7 +93,7 @@ fn a_message_of_swaks_arrives_octet_for_octet() {
             "alice@example.com",
             &sent,
         )?;
-        let got = world.mailbox("alice", 1, SOON)?.remove(0);
+        let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
         let text = String::from_utf8_lossy(&got).into_owned();
         ensure!(got.ends_with(&sent), "the content was changed:\n{text}");
         let before = &text[..text.len() - sent.len()];
@@ -113,11 +113,11 @@ fn a_message_of_swaks_arrives_octet_for_octet() {
 }
 
 #[test]
-fn postfix_relays_to_us_and_takes_from_us_over_few_connections() {
+fn connections_from_and_to_postfix_are_reused() {
     const MESSAGES: usize = 60;
-    with(Spec::default(), |world| {
+    with_world(Spec::default(), |world| {
         world.smtp_source(world.front(), MESSAGES)?;
-        world.mailbox("alice", MESSAGES, SOON)?;
+        world.mailbox("alice", MESSAGES, ARRIVAL_TIMEOUT)?;
         let front = world.front_log();
         ensure!(
             front.contains("conn_use="),
@@ -136,9 +136,9 @@ fn postfix_relays_to_us_and_takes_from_us_over_few_connections() {
 
 #[test]
 fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
-    with(Spec::default(), |world| {
+    with_world(Spec::default(), |world| {
         let mut dialogue = Dialogue::open(world.front())?;
-        let offered = dialogue.ask("EHLO client.test")?;
+        let offered = dialogue.command("EHLO client.test")?;
         ensure!(
             offered.contains("SMTPUTF8"),
             "this Postfix has no SMTPUTF8: {offered}"
@@ -157,7 +157,7 @@ fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
         sent.extend([b'8', 0xe9, 0xff, 0x80, b'\n']);
         dialogue.content(&sent)?;
         dialogue.expect("QUIT", 221)?;
-        let got = world.mailbox("joerg", 1, SOON)?.remove(0);
+        let got = world.mailbox("joerg", 1, ARRIVAL_TIMEOUT)?.remove(0);
         let text = String::from_utf8_lossy(&got).into_owned();
         ensure!(got.ends_with(&sent), "the content was changed:\n{text}");
         ensure!(
@@ -174,8 +174,8 @@ fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
 }
 
 #[test]
-fn a_refused_recipient_of_many_comes_back_as_a_report() {
-    with(Spec::default(), |world| {
+fn one_rejected_recipient_of_many_is_bounced() {
+    with_world(Spec::default(), |world| {
         let mut dialogue = Dialogue::open(world.edge())?;
         dialogue.expect("EHLO client.test", 250)?;
         dialogue.expect("MAIL FROM:<sender@origin.test>", 250)?;
@@ -186,19 +186,19 @@ fn a_refused_recipient_of_many_comes_back_as_a_report() {
         dialogue.content(&content("refused"))?;
         dialogue.expect("QUIT", 221)?;
         // Postfix writes one file for each recipient, all of them into one mailbox here.
-        world.mailbox("users", 40, SOON)?;
-        let got = world.mailbox("sender", 1, SOON)?.remove(0);
+        world.mailbox("users", 40, ARRIVAL_TIMEOUT)?;
+        let got = world.mailbox("sender", 1, ARRIVAL_TIMEOUT)?.remove(0);
         let report = Report::parse(&got)?;
         ensure!(
             report.return_path == "<>",
             "return path {}",
             report.return_path
         );
-        report.must_say("Reporting-MTA", "dns; postroad.test")?;
-        report.must_say("Final-Recipient", "rfc822; nobody@example.com")?;
-        report.must_say("Action", "failed")?;
-        report.must_say("Status", "5.1.1")?;
-        report.must_say("Diagnostic-Code", "smtp; 550 ")?;
+        report.expect_field("Reporting-MTA", "dns; postroad.test")?;
+        report.expect_field("Final-Recipient", "rfc822; nobody@example.com")?;
+        report.expect_field("Action", "failed")?;
+        report.expect_field("Status", "5.1.1")?;
+        report.expect_field("Diagnostic-Code", "smtp; 550 ")?;
         ensure!(
             report.recipients == 1,
             "{} recipients reported",
@@ -216,17 +216,17 @@ fn a_refused_recipient_of_many_comes_back_as_a_report() {
 }
 
 #[test]
-fn a_message_that_is_too_large_is_refused_here_and_reported_there() {
+fn oversized_message_is_rejected_at_edge_or_bounced() {
     let spec = Spec {
-        own_size: Some("256Ki"),
-        next_size: Some(100_000),
+        edge_size_limit: Some("256Ki"),
+        next_hop_size_limit: Some(100_000),
         ..Spec::default()
     };
-    with(spec, |world| {
+    with_world(spec, |world| {
         let mut dialogue = Dialogue::open(world.edge())?;
-        let offered = dialogue.ask("EHLO client.test")?;
+        let offered = dialogue.command("EHLO client.test")?;
         ensure!(offered.contains("SIZE 262144"), "{offered}");
-        let refusal = dialogue.ask("MAIL FROM:<sender@origin.test> SIZE=262145")?;
+        let refusal = dialogue.command("MAIL FROM:<sender@origin.test> SIZE=262145")?;
         ensure!(refusal.starts_with("552 5.3.4"), "{refusal}");
         dialogue.expect("QUIT", 221)?;
         // Postfix knows our limit from the EHLO reply and returns it without asking.
@@ -238,9 +238,9 @@ fn a_message_that_is_too_large_is_refused_here_and_reported_there() {
             "alice@example.com",
             &large,
         )?;
-        let said = "exceeds size limit";
+        let expected = "exceeds size limit";
         ensure!(
-            world::until(SOON, || world.front_log().contains(said)),
+            world::until(ARRIVAL_TIMEOUT, || world.front_log().contains(expected)),
             "Postfix did not find it too large for us"
         );
         // Ours to take, and too large for the next hop.
@@ -252,18 +252,18 @@ fn a_message_that_is_too_large_is_refused_here_and_reported_there() {
             "alice@example.com",
             &medium,
         )?;
-        let got = world.mailbox("sender", 1, SOON)?.remove(0);
+        let got = world.mailbox("sender", 1, ARRIVAL_TIMEOUT)?.remove(0);
         let report = Report::parse(&got)?;
-        report.must_say("Final-Recipient", "rfc822; alice@example.com")?;
-        report.must_say("Action", "failed")?;
-        report.must_say("Status", "5.3.4")?;
+        report.expect_field("Final-Recipient", "rfc822; alice@example.com")?;
+        report.expect_field("Action", "failed")?;
+        report.expect_field("Status", "5.3.4")?;
         Ok(())
     });
 }
 
 #[test]
 fn a_greylisted_message_waits_and_is_taken_the_next_time() {
-    with(Spec::default(), |world| {
+    with_world(Spec::default(), |world| {
         let sent = content("grey");
         world.swaks(
             world.edge(),
@@ -272,7 +272,7 @@ fn a_greylisted_message_waits_and_is_taken_the_next_time() {
             &sent,
         )?;
         ensure!(
-            world::until(SOON, || world
+            world::until(ARRIVAL_TIMEOUT, || world
                 .queue(&["list", "--state", "waiting", "-o", "json"])
                 .is_ok_and(|list| list.contains("Greylisted"))),
             "it does not wait for its next attempt with Postfix's words: {:?}",
@@ -282,7 +282,7 @@ fn a_greylisted_message_waits_and_is_taken_the_next_time() {
         world.lift_greylisting()?;
         // Postfix reads its tables once a process: ours must have closed its idle connection (the first one was the test's).
         ensure!(
-            world::until(SOON, || world
+            world::until(ARRIVAL_TIMEOUT, || world
                 .back_log()
                 .matches(": disconnect from")
                 .count()
@@ -290,10 +290,10 @@ fn a_greylisted_message_waits_and_is_taken_the_next_time() {
             "an idle connection stays open"
         );
         world.queue(&["retry", "--recipient", "grey@example.com", "--yes"])?;
-        let got = world.mailbox("alice", 1, SOON)?.remove(0);
+        let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         ensure!(
-            world::until(SOON, || world
+            world::until(ARRIVAL_TIMEOUT, || world
                 .queue(&["list"])
                 .is_ok_and(|list| !list.contains("grey@"))),
             "it is still in the queue"

@@ -63,7 +63,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn no_link_leads_nowhere() {
+fn no_links_are_broken() {
     let mut lost = Vec::new();
     for page in pages() {
         for link in links(&read(&page)) {

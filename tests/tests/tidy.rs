@@ -126,7 +126,7 @@ fn the_architecture_draws_the_crate_graph() {
 }
 
 #[test]
-fn cores_turn_away_clocks_and_sockets() {
+fn core_crates_disallow_clock_access() {
     for (core, ..) in GRAPH.iter().filter(|(_, _, libraries)| libraries.is_some()) {
         let path = root().join("crates").join(core).join(".clippy.toml");
         let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
@@ -168,7 +168,7 @@ fn files_are_short() {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn every_file_has_a_module_comment() {
     let silent: Vec<String> = files()
         .into_iter()
         .filter(|(name, text)| is_rust(name) && !text.starts_with("//!"))
@@ -226,7 +226,7 @@ const PHRASES: [(&str, &str); 6] = [
 ];
 
 #[test]
-fn texts_use_the_words_of_the_field() {
+fn texts_avoid_banned_phrases() {
     let mut found = Vec::new();
     for (name, text) in files() {
         let is_read = is_rust(&name) || name.ends_with(".md") || name.starts_with("charts/");
@@ -246,7 +246,7 @@ fn texts_use_the_words_of_the_field() {
 }
 
 #[test]
-fn nothing_is_left_to_be_done() {
+fn no_todo_or_unimplemented_macros() {
     // Put together, so that this file does not find itself.
     let macros = [["todo", "!("].concat(), ["unimplemented", "!("].concat()];
     let left: Vec<String> = files()
@@ -258,7 +258,7 @@ fn nothing_is_left_to_be_done() {
 }
 
 #[test]
-fn no_file_names_a_path_of_one_machine() {
+fn no_file_has_machine_specific_paths() {
     let places = ["home", "root", "work"].map(|place| format!("/{place}/"));
     let mut found = Vec::new();
     for (name, text) in files() {

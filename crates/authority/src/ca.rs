@@ -5,18 +5,18 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use proto::Role;
-use proto::pki::{self, Pair, PkiError};
+use proto::pki::{self, CertificateAndKey, PkiError};
 use rcgen::{KeyPair, PublicKeyData};
 
 /// The data of a Secret.
-pub type Entries = BTreeMap<String, Vec<u8>>;
+pub type SecretData = BTreeMap<String, Vec<u8>>;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 /// Octets that make one line of 64 characters in PEM (RFC 7468 section 2).
-const LINE_OCTETS: usize = 48;
+const PEM_LINE_BYTES: usize = 48;
 /// Lifetime of the leaf with which an imported CA is tried. It is verified once and thrown away.
-const TRIAL: Duration = Duration::from_secs(60);
+const TEST_LEAF_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A CA that can sign the certificates of a relay's nodes.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -39,12 +39,12 @@ impl Ca {
     /// Generates a self-signed CA for a trust domain.
     pub fn generate(cluster: &str, now: SystemTime, life: Duration) -> Result<Ca, PkiError> {
         let pair = pki::make_ca(cluster, now, life)?;
-        let read = Ca::stored(pair.certificate.as_bytes(), pair.key.as_bytes());
+        let read = Ca::from_stored(pair.certificate.as_bytes(), pair.key.as_bytes());
         read.ok_or(PkiError::Make(rcgen::Error::CouldNotParseCertificate))
     }
 
     /// Reads a CA as it was stored. `None`: it is damaged.
-    pub(crate) fn stored(certificate: &[u8], key: &[u8]) -> Option<Ca> {
+    pub(crate) fn from_stored(certificate: &[u8], key: &[u8]) -> Option<Ca> {
         let first = keys::certificates(certificate).ok()?.into_iter().next()?;
         Some(Ca {
             certificate: format!("{}\n", str::from_utf8(certificate).ok()?.trim_end()),
@@ -59,7 +59,7 @@ impl Ca {
     ///
     /// # Errors
     /// Why it cannot be used, and what to do.
-    pub fn import(entries: &Entries, cluster: &str, now: SystemTime) -> Result<Ca, String> {
+    pub fn import(entries: &SecretData, cluster: &str, now: SystemTime) -> Result<Ca, String> {
         let forms = [("tls.crt", "tls.key"), ("ca.crt", "ca.key")];
         let (chain_name, key_name) = forms
             .into_iter()
@@ -101,7 +101,7 @@ impl Ca {
         }
         let lines: Vec<String> = own
             .der
-            .chunks(LINE_OCTETS)
+            .chunks(PEM_LINE_BYTES)
             .map(keys::base64::encode)
             .collect();
         let certificate = format!(
@@ -109,10 +109,10 @@ impl Ca {
             pki::CLUSTER_LINE,
             lines.join("\n")
         );
-        let pair = Pair { certificate, key };
-        try_out(&pair, now).map_err(|why| {
+        let pair = CertificateAndKey { certificate, key };
+        verify_can_sign(&pair, now).map_err(|reason| {
             format!(
-                "nodes would refuse what {subject:?} signs ({why}); use a CA without name constraints on URIs or directory names, whose \
+                "nodes would refuse what {subject:?} signs ({reason}); use a CA without name constraints on URIs or directory names, whose \
                  subject repeats no attribute such as DC or OU"
             )
         })?;
@@ -136,8 +136,8 @@ impl Ca {
 }
 
 /// Signs a leaf and verifies it as a node would.
-fn try_out(ca: &Pair, now: SystemTime) -> Result<(), String> {
-    let leaf = pki::make_leaf(ca, Role::Edge, "trial", now, TRIAL);
+fn verify_can_sign(ca: &CertificateAndKey, now: SystemTime) -> Result<(), String> {
+    let leaf = pki::make_leaf(ca, Role::Edge, "trial", now, TEST_LEAF_LIFETIME);
     let leaf = leaf.map_err(|_| "its certificate cannot be used for signing")?;
     proto::tls::verify_leaf(&ca.certificate, &leaf.certificate, now)
 }

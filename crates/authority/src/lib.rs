@@ -18,7 +18,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use ca::{Ca, Entries, first_certificate};
-pub use loaded::{Loaded, Mark};
-pub use rotation::{Answer, Leaf, Node, Obstacle, Source, Step, decide};
-pub use state::{Phase, State};
+pub use ca::{Ca, SecretData, first_certificate};
+pub use loaded::{CertFingerprint, LoadedCerts};
+pub use rotation::{Leaf, Node, NodeReport, Obstacle, Source, Step, decide};
+pub use state::{CaState, Phase};

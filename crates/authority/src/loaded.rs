@@ -17,56 +17,56 @@ use tokio_util::task::AbortOnDropHandle;
 /// A healthy node answers in milliseconds, and a slow one is asked again.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest page of metrics that is read, octets: it bounds the operator's memory whatever answers at a pod's address.
-const PAGE_OCTETS_MAX: usize = 4 << 20;
+const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// What tells one leaf or bundle from another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct CertFingerprint {
     /// Expiry of the first certificate, seconds since the Unix epoch.
     pub not_after: i64,
     /// See [`short_hash`]. Older programs do not report it.
     pub hash: Option<u64>,
 }
 
-impl Mark {
+impl CertFingerprint {
     /// The mark of a leaf in PEM.
-    pub fn of_leaf(pem: &[u8]) -> Option<Mark> {
+    pub fn from_leaf_pem(pem: &[u8]) -> Option<CertFingerprint> {
         let leaf = keys::certificates(pem).ok()?.into_iter().next()?;
-        Some(Mark {
+        Some(CertFingerprint {
             not_after: leaf.not_after,
             hash: Some(short_hash(&leaf.der)),
         })
     }
 
     /// Whether a node that reports this has loaded `wanted`.
-    pub(crate) fn confirms(self, wanted: Mark) -> bool {
+    pub(crate) fn confirms(self, wanted: CertFingerprint) -> bool {
         self.not_after == wanted.not_after && (self.hash.is_none() || self.hash == wanted.hash)
     }
 }
 
 /// What a node uses for new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadedCerts {
     /// The CAs that it trusts.
-    pub bundle: Mark,
+    pub bundle: CertFingerprint,
     /// Its own certificate.
-    pub leaf: Mark,
+    pub leaf: CertFingerprint,
 }
 
-impl Loaded {
+impl LoadedCerts {
     /// Asks the node whose health port is at `address`.
     ///
     /// # Errors
     /// Why there is no answer.
-    pub async fn ask(address: SocketAddr) -> Result<Loaded, String> {
+    pub async fn query(address: SocketAddr) -> Result<LoadedCerts, String> {
         let page = tokio::time::timeout(TIMEOUT, fetch(address))
             .await
             .map_err(|_| format!("{address} did not answer within {} s", TIMEOUT.as_secs()))??;
-        Loaded::parse(&String::from_utf8_lossy(&page))
+        LoadedCerts::parse(&String::from_utf8_lossy(&page))
             .ok_or_else(|| format!("{address} serves no metrics of certificates"))
     }
 
-    pub(crate) fn parse(page: &str) -> Option<Loaded> {
+    pub(crate) fn parse(page: &str) -> Option<LoadedCerts> {
         let value = |metric: &str, which: &str| {
             let series = format!("postroad_node_certificate_{metric}{{certificate=\"{which}\"}} ");
             let text = page
@@ -75,12 +75,12 @@ impl Loaded {
             text.parse::<f64>().ok()
         };
         let mark = |which: &str| {
-            Some(Mark {
+            Some(CertFingerprint {
                 not_after: value("expiry_timestamp_seconds", which)? as i64,
                 hash: value("hash", which).map(|hash| hash as u64),
             })
         };
-        Some(Loaded {
+        Some(LoadedCerts {
             bundle: mark("ca")?,
             leaf: mark("node")?,
         })
@@ -104,11 +104,11 @@ async fn fetch(address: SocketAddr) -> Result<Bytes, String> {
         .send_request(request)
         .await
         .map_err(|error| failed(&error))?;
-    let page = Limited::new(response.into_body(), PAGE_OCTETS_MAX)
+    let page = Limited::new(response.into_body(), PAGE_BYTES_MAX)
         .collect()
         .await;
     let page = page.map_err(|_| {
-        format!("the answer of {address} broke off or exceeds {PAGE_OCTETS_MAX} octets")
+        format!("the answer of {address} broke off or exceeds {PAGE_BYTES_MAX} octets")
     })?;
     Ok(page.to_bytes())
 }

@@ -6,7 +6,9 @@ use std::collections::HashSet;
 
 use proto::pki::short_hash;
 
-use crate::{Answer, Ca, Leaf, Loaded, Mark, Node, Phase, Source, State, Step, decide};
+use crate::{
+    Ca, CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, Phase, Source, Step, decide,
+};
 
 /// A certificate is one letter here: a CA's own, or that of a leaf's issuer.
 fn ca(letter: &str) -> Ca {
@@ -18,8 +20,8 @@ fn ca(letter: &str) -> Ca {
     }
 }
 
-fn mark(text: &str, with_hash: bool) -> Mark {
-    Mark {
+fn mark(text: &str, with_hash: bool) -> CertFingerprint {
+    CertFingerprint {
         not_after: text.as_bytes()[0].into(),
         hash: with_hash.then(|| short_hash(text.as_bytes())),
     }
@@ -43,20 +45,20 @@ struct Pod {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    state: State,
+    state: CaState,
     bundle: String,
     pods: [Pod; 2],
 }
 
 /// A planted bug: whether the operator overlooks a node in a phase.
-type Overlooks = fn(&Phase, &Answer) -> bool;
+type IgnoresNode = fn(&Phase, &NodeReport) -> bool;
 
 impl World {
     fn observe(&self, pod: &Pod) -> Node {
         let answer = match (&pod.volume, &pod.memory) {
-            (None, _) => Answer::Unscheduled,
-            (_, None) => Answer::Silent(String::new()),
-            (_, Some(files)) => Answer::Loaded(Loaded {
+            (None, _) => NodeReport::Unscheduled,
+            (_, None) => NodeReport::Silent(String::new()),
+            (_, Some(files)) => NodeReport::Loaded(LoadedCerts {
                 bundle: mark(&files.bundle, pod.reports_hashes),
                 leaf: mark(&files.leaf, pod.reports_hashes),
             }),
@@ -68,12 +70,12 @@ impl World {
         Node {
             name: String::new(),
             leaf: Some(leaf),
-            answer,
+            report: answer,
         }
     }
 
     /// The operator's next write, if it has one.
-    fn reconcile(&self, overlooks: Overlooks) -> World {
+    fn reconcile(&self, ignores_node: IgnoresNode) -> World {
         let mut next = self.clone();
         next.bundle = self.state.bundle();
         if next != *self {
@@ -81,7 +83,7 @@ impl World {
         }
         let nodes = self.pods.iter().map(|pod| self.observe(pod));
         let nodes: Vec<Node> = nodes
-            .filter(|node| !overlooks(&self.state.phase, &node.answer))
+            .filter(|node| !ignores_node(&self.state.phase, &node.report))
             .collect();
         // The second request comes while the first rotation is under way.
         let request = if self.state.request.is_none() {
@@ -98,7 +100,7 @@ impl World {
     }
 
     /// The first [`PROGRESS`] events are the normal course; the others are trouble.
-    fn happen(&self, pod: usize, event: usize) -> World {
+    fn apply_event(&self, pod: usize, event: usize) -> World {
         let mut next = self.clone();
         let pod = &mut next.pods[pod];
         match (event, pod.volume.as_mut()) {
@@ -136,9 +138,9 @@ const PROGRESS: usize = 4;
 const EVENTS: usize = 6;
 
 /// All reachable states, or one in which somebody is not trusted.
-fn explore(overlooks: Overlooks) -> Result<HashSet<World>, String> {
+fn explore(ignores_node: IgnoresNode) -> Result<HashSet<World>, String> {
     let mut open = vec![World {
-        state: State {
+        state: CaState {
             signer: ca("A"),
             phase: Phase::Stable,
             request: None,
@@ -157,21 +159,21 @@ fn explore(overlooks: Overlooks) -> Result<HashSet<World>, String> {
             return Err(format!("{world:#?}"));
         }
         if seen.insert(world.clone()) {
-            open.push(world.reconcile(overlooks));
-            open.extend((0..2 * EVENTS).map(|n| world.happen(n / EVENTS, n % EVENTS)));
+            open.push(world.reconcile(ignores_node));
+            open.extend((0..2 * EVENTS).map(|n| world.apply_event(n / EVENTS, n % EVENTS)));
         }
     }
     Ok(seen)
 }
 
 #[test]
-fn all_trust_each_other_in_every_state_and_every_state_leads_to_the_last_ca() {
+fn rotation_preserves_trust_and_always_completes() {
     for mut world in explore(|_, _| false).unwrap_or_else(|world| panic!("{world}")) {
         // Two rotations are twelve writes.
         for _ in 0..14 {
             world = world.reconcile(|_, _| false);
             for n in 0..2 * PROGRESS {
-                world = world.happen(n / PROGRESS, n % PROGRESS);
+                world = world.apply_event(n / PROGRESS, n % PROGRESS);
             }
         }
         assert_eq!(
@@ -185,6 +187,6 @@ fn all_trust_each_other_in_every_state_and_every_state_leads_to_the_last_ca() {
 fn the_model_finds_a_gap_when_an_acknowledgement_is_skipped() {
     assert!(explore(|phase, _| matches!(phase, Phase::Distributing(_))).is_err());
     assert!(explore(|phase, _| matches!(phase, Phase::Reissuing(_))).is_err());
-    assert!(explore(|_, answer| matches!(answer, Answer::Silent(_))).is_err());
-    assert!(explore(|_, answer| matches!(answer, Answer::Unscheduled)).is_err());
+    assert!(explore(|_, answer| matches!(answer, NodeReport::Silent(_))).is_err());
+    assert!(explore(|_, answer| matches!(answer, NodeReport::Unscheduled)).is_err());
 }

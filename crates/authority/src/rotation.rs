@@ -8,8 +8,8 @@ use std::fmt;
 use proto::pki::short_hash;
 
 use crate::ca::Ca;
-use crate::loaded::{Loaded, Mark};
-use crate::state::{Phase, State};
+use crate::loaded::{CertFingerprint, LoadedCerts};
+use crate::state::{CaState, Phase};
 
 /// Where the relay's CA is to come from.
 #[derive(Clone, Debug)]
@@ -26,20 +26,20 @@ pub enum Source {
 #[derive(Clone, Copy, Debug)]
 pub struct Leaf {
     /// What the node reports once it has loaded it.
-    pub mark: Mark,
-    /// Whether [`State::signer`] signed it.
+    pub mark: CertFingerprint,
+    /// Whether [`CaState::signer`] signed it.
     pub by_signer: bool,
 }
 
 /// What is known of a node's process.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum NodeReport {
     /// Its pod has no machine yet, so it will start with the files as they are then.
     Unscheduled,
     /// It did not answer, for this reason. It may be running with old files, or start with them.
     Silent(String),
     /// It answered.
-    Loaded(Loaded),
+    Loaded(LoadedCerts),
 }
 
 /// A node that runs or may run later.
@@ -50,7 +50,7 @@ pub struct Node {
     /// `None`: no certificate is stored for it.
     pub leaf: Option<Leaf>,
     /// What it reports.
-    pub answer: Answer,
+    pub report: NodeReport,
 }
 
 /// Why a node holds up a rotation.
@@ -71,7 +71,7 @@ impl fmt::Display for Obstacle {
         match self {
             Obstacle::NotIssued => f.write_str("has no certificate of the new CA yet"),
             Obstacle::NotLoaded => f.write_str("has not loaded its new files yet"),
-            Obstacle::Silent(why) => write!(f, "does not report its certificates ({why})"),
+            Obstacle::Silent(reason) => write!(f, "does not report its certificates ({reason})"),
             Obstacle::Ambiguous => {
                 f.write_str("needs a newer image to tell apart two CAs with the same expiry")
             }
@@ -84,20 +84,20 @@ impl fmt::Display for Obstacle {
 pub enum Step {
     /// Nothing is to be done.
     Rest,
-    /// Generate a CA and store [`State::begin`].
+    /// Generate a CA and store [`CaState::begin`].
     Generate,
-    /// Store [`State::begin`] with this CA.
+    /// Store [`CaState::begin`] with this CA.
     Import(Ca),
-    /// Store [`State::advance`].
+    /// Store [`CaState::advance`].
     Advance,
     /// Wait for these nodes.
     Wait(Vec<(String, Obstacle)>),
 }
 
-/// The next step. [`State::bundle`] must be published before `nodes` are listed; they count only during a rotation. Each new value of
+/// The next step. [`CaState::bundle`] must be published before `nodes` are listed; they count only during a rotation. Each new value of
 /// `request` asks for one rotation. `now` is in seconds since the Unix epoch.
 pub fn decide(
-    state: &State,
+    state: &CaState,
     source: &Source,
     request: Option<&str>,
     nodes: &[Node],
@@ -126,15 +126,15 @@ pub fn decide(
     }
 }
 
-fn obstacle(state: &State, bundle: u64, node: &Node) -> Option<Obstacle> {
+fn obstacle(state: &CaState, bundle: u64, node: &Node) -> Option<Obstacle> {
     let issued = node.leaf.filter(|leaf| leaf.by_signer);
     if matches!(state.phase, Phase::Reissuing(_)) && issued.is_none() {
         return Some(Obstacle::NotIssued);
     }
-    let loaded = match &node.answer {
-        Answer::Unscheduled => return None,
-        Answer::Silent(why) => return Some(Obstacle::Silent(why.clone())),
-        Answer::Loaded(loaded) => loaded,
+    let loaded = match &node.report {
+        NodeReport::Unscheduled => return None,
+        NodeReport::Silent(reason) => return Some(Obstacle::Silent(reason.clone())),
+        NodeReport::Loaded(loaded) => loaded,
     };
     let acknowledged = match (&state.phase, loaded.bundle.hash) {
         (Phase::Reissuing(_), _) => issued.is_some_and(|leaf| loaded.leaf.confirms(leaf.mark)),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use proto::pki::{Pair, PkiError};
+use proto::pki::{CertificateAndKey, PkiError};
 use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256,
 };
@@ -16,7 +16,7 @@ const RENEW_BEFORE_SECONDS: i64 = 90 * 24 * 60 * 60;
 
 /// Makes an ECDSA and an RSA certificate for these DNS names, which are in lower case. Certificates
 /// and keys are concatenated in that order; an edge that knows only one pair uses the first.
-pub fn make(names: &[String], now: SystemTime) -> Result<Pair, PkiError> {
+pub fn generate(names: &[String], now: SystemTime) -> Result<CertificateAndKey, PkiError> {
     let mut params = CertificateParams::new(names)?;
     // A host name may be too long for a common name.
     params
@@ -34,7 +34,7 @@ pub fn make(names: &[String], now: SystemTime) -> Result<Pair, PkiError> {
         .push(DnType::OrganizationalUnitName, "RSA");
     let rsa_key = KeyPair::generate_for(&PKCS_RSA_SHA256)?;
     let rsa = params.self_signed(&rsa_key)?;
-    Ok(Pair {
+    Ok(CertificateAndKey {
         certificate: [ecdsa.pem(), rsa.pem()].concat(),
         key: [ecdsa_key.serialize_pem(), rsa_key.serialize_pem()].concat(),
     })

@@ -1,8 +1,8 @@
 //! The CAs of a relay and the phase of their rotation. All of it is in one Secret, so each step is one write.
 
-use proto::pki::{CA_CERTIFICATE, CA_KEY, Pair};
+use proto::pki::{CA_CERTIFICATE, CA_KEY, CertificateAndKey};
 
-use crate::ca::{Ca, Entries};
+use crate::ca::{Ca, SecretData};
 
 const NEXT_CERTIFICATE: &str = "next.crt";
 const NEXT_KEY: &str = "next.key";
@@ -25,7 +25,7 @@ pub enum Phase {
 
 /// Everything that is stored of a relay's CAs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct State {
+pub struct CaState {
     /// The CA that signs leaves.
     pub signer: Ca,
     /// How far a rotation is.
@@ -34,11 +34,12 @@ pub struct State {
     pub request: Option<String>,
 }
 
-impl State {
+impl CaState {
     /// Reads a Secret's data. `None`: it is damaged.
-    pub fn decode(entries: &Entries) -> Option<State> {
-        let ca =
-            |certificate: &str, key: &str| Ca::stored(entries.get(certificate)?, entries.get(key)?);
+    pub fn decode(entries: &SecretData) -> Option<CaState> {
+        let ca = |certificate: &str, key: &str| {
+            Ca::from_stored(entries.get(certificate)?, entries.get(key)?)
+        };
         let text = |name: &str| String::from_utf8(entries.get(name)?.clone()).ok();
         let phase = if entries.contains_key(NEXT_CERTIFICATE) {
             Phase::Distributing(ca(NEXT_CERTIFICATE, NEXT_KEY)?)
@@ -49,7 +50,7 @@ impl State {
         } else {
             Phase::Stable
         };
-        Some(State {
+        Some(CaState {
             signer: ca(CA_CERTIFICATE, CA_KEY)?,
             phase,
             request: text(REQUEST),
@@ -83,21 +84,21 @@ impl State {
     }
 
     /// The signer's key, and all trusted certificates with the signer's first: enough to sign a leaf and connect with it.
-    pub fn pair(&self) -> Pair {
+    pub fn pair(&self) -> CertificateAndKey {
         let other = match &self.phase {
             Phase::Distributing(next) => next.certificate.as_str(),
             Phase::Reissuing(previous) => previous.as_str(),
             Phase::Stable | Phase::Retiring => "",
         };
-        Pair {
+        CertificateAndKey {
             certificate: format!("{}{other}", self.signer.certificate),
             key: self.signer.key.clone(),
         }
     }
 
     /// The first state of a rotation to `next`.
-    pub fn begin(&self, next: Ca, request: Option<&str>) -> State {
-        State {
+    pub fn begin(&self, next: Ca, request: Option<&str>) -> CaState {
+        CaState {
             signer: self.signer.clone(),
             phase: Phase::Distributing(next),
             request: request.map(str::to_owned),
@@ -105,13 +106,13 @@ impl State {
     }
 
     /// The state after all nodes have acknowledged this one.
-    pub fn advance(&self) -> State {
+    pub fn advance(&self) -> CaState {
         let (signer, phase) = match &self.phase {
             Phase::Distributing(next) => (next, Phase::Reissuing(self.signer.certificate.clone())),
             Phase::Reissuing(_) => (&self.signer, Phase::Retiring),
             Phase::Retiring | Phase::Stable => (&self.signer, Phase::Stable),
         };
-        State {
+        CaState {
             signer: signer.clone(),
             phase,
             request: self.request.clone(),

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use proto::pki::{self, Pair};
+use proto::pki::{self, CertificateAndKey};
 use proto::tls::verify_leaf;
 use proto::{NodeTls, Role};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -19,19 +19,19 @@ fn generated(age: u32) -> Ca {
     Ca::generate(CLUSTER, SystemTime::now() - DAY * age, DAY * 90).unwrap()
 }
 
-fn stable(signer: Ca) -> State {
-    State {
+fn stable(signer: Ca) -> CaState {
+    CaState {
         signer,
         phase: Phase::Stable,
         request: None,
     }
 }
 
-fn leaf_of(ca: &Pair) -> Pair {
+fn leaf_of(ca: &CertificateAndKey) -> CertificateAndKey {
     pki::make_leaf(ca, Role::Queue, "1", SystemTime::now(), DAY).unwrap()
 }
 
-fn entries(all: &[(&str, &str)]) -> Entries {
+fn entries(all: &[(&str, &str)]) -> SecretData {
     all.iter()
         .map(|&(name, text)| (name.to_owned(), text.as_bytes().to_vec()))
         .collect()
@@ -46,7 +46,7 @@ fn import(certificate: &str, key: &str) -> Result<Ca, String> {
 }
 
 /// A root and its intermediate.
-fn company() -> [Pair; 2] {
+fn root_and_intermediate() -> [CertificateAndKey; 2] {
     let [(root, root_key), (below, key)] = ["Root", "Mail"].map(|name| {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -56,14 +56,14 @@ fn company() -> [Pair; 2] {
             KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap(),
         )
     });
-    let first = Pair {
+    let first = CertificateAndKey {
         certificate: root.self_signed(&root_key).unwrap().pem(),
         key: root_key.serialize_pem(),
     };
     let signed = below.signed_by(&key, &Issuer::new(root, root_key)).unwrap();
     [
         first,
-        Pair {
+        CertificateAndKey {
             certificate: signed.pem(),
             key: key.serialize_pem(),
         },
@@ -71,7 +71,7 @@ fn company() -> [Pair; 2] {
 }
 
 /// A node that has loaded these files, while `stored` is in its Secret. `older`: it reports no hashes.
-fn node(bundle: &str, leaf: &Pair, stored: &Pair, older: bool) -> Node {
+fn node(bundle: &str, leaf: &CertificateAndKey, stored: &CertificateAndKey, older: bool) -> Node {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in [
         ("ca.crt", bundle),
@@ -83,35 +83,35 @@ fn node(bundle: &str, leaf: &Pair, stored: &Pair, older: bool) -> Node {
     let recorder = PrometheusBuilder::new().build_recorder();
     let tls = metrics::with_local_recorder(&recorder, || NodeTls::load(dir.path())).unwrap();
     assert_eq!(tls.identity().cluster, CLUSTER);
-    let mut loaded = Loaded::parse(&recorder.handle().render()).unwrap();
+    let mut loaded = LoadedCerts::parse(&recorder.handle().render()).unwrap();
     if older {
         (loaded.bundle.hash, loaded.leaf.hash) = (None, None);
     }
-    let mark = Mark::of_leaf(stored.certificate.as_bytes()).unwrap();
+    let mark = CertFingerprint::from_leaf_pem(stored.certificate.as_bytes()).unwrap();
     Node {
         name: "pod".into(),
         leaf: Some(Leaf {
             mark,
             by_signer: true,
         }),
-        answer: Answer::Loaded(loaded),
+        report: NodeReport::Loaded(loaded),
     }
 }
 
 /// Decides from the state as the next operator would read it.
-fn step(state: &State, node: Node) -> Step {
+fn step(state: &CaState, node: Node) -> Step {
     let written = state
         .encode()
         .into_iter()
         .filter_map(|(name, text)| Some((name, text?)));
-    let read = State::decode(&entries(&written.collect::<Vec<_>>())).unwrap();
+    let read = CaState::decode(&entries(&written.collect::<Vec<_>>())).unwrap();
     assert_eq!(read, *state);
     decide(&read, &Source::Generated, None, &[node], 0)
 }
 
 #[test]
-fn each_step_waits_for_what_the_node_reports_even_after_the_ca_expired() {
-    let [_, own] = company();
+fn each_step_waits_for_nodes_even_after_ca_expiry() {
+    let [_, own] = root_and_intermediate();
     let wait = Step::Wait(vec![("pod".into(), Obstacle::NotLoaded)]);
     for next in [generated(0), import(&own.certificate, &own.key).unwrap()] {
         let before = stable(generated(100));
@@ -172,7 +172,7 @@ fn time_a_new_request_or_another_source_starts_a_rotation() {
     assert_eq!(with_days_left(31, Some("1")), Step::Rest);
     assert_eq!(with_days_left(31, Some("2")), Step::Generate);
     assert_eq!(with_days_left(30, None), Step::Generate);
-    let [root, _] = company();
+    let [root, _] = root_and_intermediate();
     let own = import(&root.certificate, &root.key).unwrap();
     let source = Source::Imported(own.clone());
     assert_eq!(
@@ -190,8 +190,8 @@ fn time_a_new_request_or_another_source_starts_a_rotation() {
 }
 
 #[test]
-fn an_intermediate_is_the_same_in_any_form_and_its_root_is_not_trusted() {
-    let [root, own] = company();
+fn importing_a_chain_trusts_only_the_intermediate() {
+    let [root, own] = root_and_intermediate();
     let plain = import(&own.certificate, &own.key).unwrap();
     let chain = format!("\u{feff}{}{}", root.certificate, own.certificate).replace('\n', "\r\n");
     let secret = entries(&[
@@ -214,7 +214,7 @@ fn a_ca_that_cannot_be_used_is_refused_with_the_cause() {
     let leaf = leaf_of(&stable(good.clone()).pair());
     for (outcome, cause) in [
         (
-            Ca::import(&Entries::new(), CLUSTER, SystemTime::now()),
+            Ca::import(&SecretData::new(), CLUSTER, SystemTime::now()),
             "needs tls.crt",
         ),
         (import(&good.key, &good.key), "ca.crt: "),
@@ -233,9 +233,9 @@ fn a_ca_that_cannot_be_used_is_refused_with_the_cause() {
 }
 
 #[test]
-fn a_self_signed_certificate_is_kept_until_its_names_change_or_it_nears_expiry() {
+fn self_signed_cert_renews_on_name_change_or_near_expiry() {
     let names = ["mail.example.org".to_owned(), "postroad-edge".to_owned()];
-    let made = self_signed::make(&names, SystemTime::now()).unwrap();
+    let made = self_signed::generate(&names, SystemTime::now()).unwrap();
     let pem = made.certificate.as_bytes();
     let end = pki::not_after(pem).unwrap();
     assert!(self_signed::is_current(pem, &names, end - 91 * 86_400));
@@ -246,10 +246,13 @@ fn a_self_signed_certificate_is_kept_until_its_names_change_or_it_nears_expiry()
 #[test]
 fn the_self_signed_pair_holds_an_ecdsa_and_an_rsa_certificate() {
     let names = ["mail.example.org".to_owned()];
-    let made = self_signed::make(&names, SystemTime::now()).unwrap();
+    let made = self_signed::generate(&names, SystemTime::now()).unwrap();
     let private = keys::private_keys(made.key.as_bytes());
     let kinds: Vec<_> = private.iter().map(keys::PrivateKey::kind).collect();
-    assert_eq!(kinds, [keys::Kind::Ec, keys::Kind::Rsa(2048)]);
+    assert_eq!(
+        kinds,
+        [keys::KeyAlgorithm::Ec, keys::KeyAlgorithm::Rsa(2048)]
+    );
     let certificates = keys::certificates(made.certificate.as_bytes()).unwrap();
     assert_eq!(certificates.len(), 2);
     for certificate in certificates {

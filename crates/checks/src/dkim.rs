@@ -110,7 +110,7 @@ pub(crate) fn alignment(message: &Message<'_>, signatures: &[Inspection]) -> Opt
 
 /// The result of [`verify_signatures`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct SignatureFindings {
     /// Signatures that passed or failed.
     pub decided: Vec<Finding>,
     /// Signatures whose key lookup got no answer.
@@ -118,8 +118,12 @@ pub struct Verified {
 }
 
 /// Verifies the DKIM signatures against their published keys. An unsigned message causes no lookup.
-pub async fn verify_signatures(message: &[u8], resolver: Resolver, now_seconds: u64) -> Verified {
-    let mut verified = Verified::default();
+pub async fn verify_signatures(
+    message: &[u8],
+    resolver: Resolver,
+    now_seconds: u64,
+) -> SignatureFindings {
+    let mut verified = SignatureFindings::default();
     let bytes = normalize(message);
     let message = match Message::parse(&bytes) {
         Ok(message) if message.has("DKIM-Signature") => message,

@@ -87,7 +87,7 @@ pub(crate) fn from(message: &Message<'_>) -> Finding {
         return FROM.error("there is no From field", remedy);
     };
     let value = quote(&value);
-    match mail::author::of_header(message.header).as_slice() {
+    match mail::author::from_addresses(message.header).as_slice() {
         [Some(author)] => match author.host() {
             Host::Domain(domain) if is_public(domain.as_str()) => FROM.pass(&String::from(author)),
             _ => FROM.warning(&format!("{value} has no public domain name"), remedy),

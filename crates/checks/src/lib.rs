@@ -12,7 +12,7 @@ mod header;
 mod message;
 mod rspamd;
 
-pub use dkim::{Verified, verify_signatures};
+pub use dkim::{SignatureFindings, verify_signatures};
 pub use finding::{Finding, Level};
 
 use message::Message;
@@ -25,7 +25,7 @@ pub fn examine(message: &[u8]) -> Vec<Finding> {
         Err(finding) => return vec![finding],
     };
     let signatures = verify::dkim::inspect(message.header, message.body);
-    let parts = mime::Parts::of(&bytes);
+    let parts = mime::Parts::parse(&bytes);
 
     let mut findings = header::syntax(&message, &bytes);
     findings.extend(header::duplicates(&message));

@@ -5,11 +5,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use lease::ItemId;
-use lease::transaction::{is_our_refusal, may_be_taken};
+use lease::transaction::{is_local_rejection, is_retryable_on_next_host};
 use mail::code::report;
 use mail::{Envelope, Mailbox, Reply, ReversePath};
 use proto::v1;
-use smtp::client::{About, Failure, Outcome, RecipientOutcome, Stage, Transaction, Verdict};
+use smtp::client::{Failure, FailureScope, Outcome, RecipientOutcome, Stage, Transaction, Verdict};
 
 use crate::batch;
 use crate::reach::{self, Redirect};
@@ -23,31 +23,31 @@ pub(crate) const TEXT_BYTES_MAX: usize = 512;
 
 /// One leased item, on its way.
 #[derive(Debug)]
-pub(crate) struct Work {
+pub(crate) struct DeliveryItem {
     pub(crate) item: ItemId,
     pub(crate) shard: u32,
     /// Its recipients are those that are still to be told of.
     pub(crate) handout: Box<v1::Handout>,
     /// Results of this attempt that stand: of recipients that an earlier host refused, when others went on to the next, or
     /// that an earlier transaction with this host was for.
-    pub(crate) decided: Vec<v1::RecipientResult>,
-    /// The addresses of those that `decided` is about, by their number.
-    pub(crate) decided_of: Vec<v1::HandoutRecipient>,
+    pub(crate) final_results: Vec<v1::RecipientResult>,
+    /// The addresses of those that `final_results` is about, by their number.
+    pub(crate) final_recipients: Vec<v1::HandoutRecipient>,
     /// Recipients that are redirected to the same address as the only open one. They get its result, and no RCPT of their own.
     pub(crate) merged: Vec<u32>,
     /// Set if this attempt goes to `delivery.redirectTo`.
     pub(crate) redirect: Option<Redirect>,
     /// For noticing a recipient that is suppressed while the item waits on this node.
-    pub(crate) unlisted: suppression::Unlisted,
+    pub(crate) unlisted: suppression::ScreenedKeys,
     /// Connections that were lost under it.
-    pub(crate) lost: u32,
+    pub(crate) lost_connections: u32,
     /// The name of the smart host that refused its null sender in this attempt.
     pub(crate) null_sender_refused_by: Option<String>,
     /// Of its message, shared with the other items of it.
     pub(crate) signature: Arc<Signature>,
 }
 
-impl Work {
+impl DeliveryItem {
     /// The destination's canonical text.
     pub(crate) fn destination(&self) -> &str {
         self.handout
@@ -85,7 +85,7 @@ impl Work {
 
     /// The address of a recipient, by its number.
     pub(crate) fn address_of(&self, recipient: u32) -> &str {
-        let mut all = self.handout.recipients.iter().chain(&self.decided_of);
+        let mut all = self.handout.recipients.iter().chain(&self.final_recipients);
         let found = all.find(|one| one.recipient == recipient);
         found.map_or("", |one| &one.address)
     }
@@ -151,18 +151,18 @@ impl Work {
     }
 
     /// The same result for every recipient that has none yet.
-    pub(crate) fn all(&self, result: &v1::RecipientResult) -> Vec<v1::RecipientResult> {
-        self.with(|_| result.clone())
+    pub(crate) fn results_for_all(&self, result: &v1::RecipientResult) -> Vec<v1::RecipientResult> {
+        self.build_results(|_| result.clone())
     }
 
     /// The results of a transaction. Recipients beyond its batch are deferred.
-    pub(crate) fn results(&self, outcome: &Outcome, at: &At) -> Vec<v1::RecipientResult> {
+    pub(crate) fn results(&self, outcome: &Outcome, at: &AttemptInfo) -> Vec<v1::RecipientResult> {
         let wishes = |n: usize| self.handout.recipients[n].dsn.is_some();
-        let of_all = batch::refusal_of_all(outcome);
-        self.with(|n| match outcome.recipients.get(n).or(of_all) {
+        let of_all = batch::session_wide_rejection(outcome);
+        self.build_results(|n| match outcome.recipients.get(n).or(of_all) {
             Some(one) => v1::RecipientResult {
                 dsn_passed: at.dsn && wishes(n) && one.verdict == Verdict::Delivered,
-                reason: reason::of_outcome(one, outcome.recipients.len()),
+                reason: reason::classify_outcome(one, outcome.recipients.len()),
                 ..at.result(one)
             },
             None => at.not_offered(),
@@ -170,9 +170,9 @@ impl Work {
     }
 
     /// The results for the journal while the reply to the final dot is awaited.
-    pub(crate) fn if_lost(&self, hop: &Hop, at: &At) -> Vec<v1::RecipientResult> {
+    pub(crate) fn if_lost(&self, hop: &Hop, at: &AttemptInfo) -> Vec<v1::RecipientResult> {
         let offered = self.batch(hop).len();
-        self.with(|n| {
+        self.build_results(|n| {
             if n < offered {
                 at.if_lost()
             } else {
@@ -182,13 +182,16 @@ impl Work {
     }
 
     /// What stands already, and for each other recipient what `result` gives by its place; in the order of recipients.
-    fn with(&self, result: impl Fn(usize) -> v1::RecipientResult) -> Vec<v1::RecipientResult> {
+    fn build_results(
+        &self,
+        result: impl Fn(usize) -> v1::RecipientResult,
+    ) -> Vec<v1::RecipientResult> {
         let open = self.handout.recipients.iter().enumerate();
         let open = open.map(|(n, recipient)| v1::RecipientResult {
             recipient: recipient.recipient,
             ..result(n)
         });
-        let mut results: Vec<_> = self.decided.iter().cloned().chain(open).collect();
+        let mut results: Vec<_> = self.final_results.iter().cloned().chain(open).collect();
         if !self.handout.recipients.is_empty() {
             let all = results.iter_mut();
             for one in all.filter(|one| self.merged.contains(&one.recipient)) {
@@ -204,40 +207,45 @@ impl Work {
     }
 
     /// Those that the next host may take remain; the results of the others stand.
-    pub(crate) fn go_on(&mut self, results: &[v1::RecipientResult]) {
+    pub(crate) fn retain_for_next_host(&mut self, results: &[v1::RecipientResult]) {
         // A recipient that was left out of this attempt has no host, and keeps its result.
-        let left_out = self.decided.iter().filter(|one| one.remote_host.is_empty());
+        let left_out = self
+            .final_results
+            .iter()
+            .filter(|one| one.remote_host.is_empty());
         let left_out: HashSet<u32> = left_out.map(|one| one.recipient).collect();
-        let open = results.iter().filter(|result| may_be_taken(result));
+        let open = results
+            .iter()
+            .filter(|result| is_retryable_on_next_host(result));
         let open = open.map(|result| result.recipient);
         let open = open.filter(|one| !left_out.contains(one) && !self.merged.contains(one));
         let open: HashSet<u32> = open.collect();
         // Those of earlier transactions are open again.
-        self.handout.recipients.append(&mut self.decided_of);
+        self.handout.recipients.append(&mut self.final_recipients);
         self.handout.recipients.sort_by_key(|one| one.recipient);
-        self.keep(&open, results);
+        self.retain_pending(&open, results);
     }
 
     /// These recipients remain; the results of the others stand.
-    pub(crate) fn keep(&mut self, open: &HashSet<u32>, results: &[v1::RecipientResult]) {
+    pub(crate) fn retain_pending(&mut self, open: &HashSet<u32>, results: &[v1::RecipientResult]) {
         let recipients = std::mem::take(&mut self.handout.recipients);
         let (open_still, decided): (Vec<_>, Vec<_>) = recipients
             .into_iter()
             .partition(|recipient| open.contains(&recipient.recipient));
         self.handout.recipients = open_still;
-        self.decided_of.extend(decided);
+        self.final_recipients.extend(decided);
         let decided = results.iter();
         let decided = decided.filter(|result| !open.contains(&result.recipient));
-        self.decided = decided.cloned().collect();
+        self.final_results = decided.cloned().collect();
     }
 
     /// An earlier transaction of this attempt delivered it to some of its recipients.
     pub(crate) fn is_delivered_in_part(&self) -> bool {
-        lease::any_delivered(&self.decided)
+        lease::any_delivered(&self.final_results)
     }
 
     /// Its results for the queue, under this grant.
-    pub(crate) fn request(
+    pub(crate) fn settle_request(
         &self,
         token: u64,
         session: u64,
@@ -250,14 +258,14 @@ impl Work {
             token,
             session,
             release: false,
-            results: reach::annotate(self.redirect.as_ref(), reason::complete(results)),
+            results: reach::annotate(self.redirect.as_ref(), reason::classify_remaining(results)),
         }
     }
 }
 
 /// Where and how long: what all results of one attempt share.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct At {
+pub(crate) struct AttemptInfo {
     pub(crate) host: String,
     pub(crate) address: String,
     pub(crate) smart_host: bool,
@@ -265,9 +273,9 @@ pub(crate) struct At {
     pub(crate) total_ms: u32,
     /// See `Connection::tls`.
     pub(crate) tls: String,
-    /// See `Connection::no_tls`.
+    /// See `Connection::tls_failure`.
     pub(crate) no_tls: String,
-    /// See `Connection::in_clear`.
+    /// See `Connection::plaintext_reason`.
     pub(crate) in_clear: &'static str,
     /// Of the keys that signed.
     pub(crate) selectors: Vec<String>,
@@ -275,15 +283,15 @@ pub(crate) struct At {
     pub(crate) dsn: bool,
 }
 
-impl At {
-    pub(crate) fn hop(hop: &Hop, connect_ms: u32, total_ms: u32) -> At {
-        At {
+impl AttemptInfo {
+    pub(crate) fn for_hop(hop: &Hop, connect_ms: u32, total_ms: u32) -> AttemptInfo {
+        AttemptInfo {
             host: hop.host.clone(),
             address: hop.address.to_string(),
             smart_host: hop.smart_host,
             connect_ms,
             total_ms,
-            ..At::default()
+            ..AttemptInfo::default()
         }
     }
 
@@ -305,7 +313,7 @@ impl At {
         let mut result = self.base();
         result.set_verdict(v1::Verdict::Deferred);
         result.enhanced = enhanced.to_string();
-        result.text = cut(text);
+        result.text = truncate_text(text);
         result
     }
 
@@ -330,36 +338,43 @@ impl At {
         result.set_verdict(verdict(outcome.verdict));
         result.code = outcome.reply.as_ref().map_or(0, |reply| reply.code.into());
         result.enhanced = outcome.enhanced.to_string();
-        result.text = cut(&as_said(outcome.reply.as_ref(), &outcome.text));
+        result.text = truncate_text(&with_enhanced_code(outcome.reply.as_ref(), &outcome.text));
         if outcome.verdict == Verdict::Delivered && !self.in_clear.is_empty() {
-            result.text = cut(&format!(
+            result.text = truncate_text(&format!(
                 "{} (sent in clear: {})",
                 result.text, self.in_clear
             ));
         }
         result.ambiguous = outcome.ambiguous;
-        self.or_no_tls(outcome.about, result)
+        self.attribute_to_tls_failure(outcome.scope, result)
     }
 
     /// After a handshake that failed, a host may refuse what is said in clear: then the handshake is the reason, and another
     /// host of the domain may do better.
-    fn or_no_tls(&self, about: About, result: v1::RecipientResult) -> v1::RecipientResult {
-        if self.no_tls.is_empty() || about != About::Setup || !tls::is_wanted(&result.text) {
+    fn attribute_to_tls_failure(
+        &self,
+        about: FailureScope,
+        result: v1::RecipientResult,
+    ) -> v1::RecipientResult {
+        if self.no_tls.is_empty()
+            || about != FailureScope::Setup
+            || !tls::mentions_tls(&result.text)
+        {
             return result;
         }
-        let said = format!("{} {}", result.code, result.text);
-        let text = format!("{}; in clear it takes no mail: {said}", self.no_tls);
+        let reply_text = format!("{} {}", result.code, result.text);
+        let text = format!("{}; in clear it takes no mail: {reply_text}", self.no_tls);
         self.deferred(&report::TLS_FAILED.to_string(), &text)
     }
 
     /// No SMTP session came about with this host: it greeted with a refusal, or was lost before a transaction.
-    pub(crate) fn refused(&self, failure: &Failure) -> v1::RecipientResult {
+    pub(crate) fn session_failure(&self, failure: &Failure) -> v1::RecipientResult {
         let mut result = self.base();
         result.set_verdict(verdict(failure.verdict));
         result.code = failure.reply.as_ref().map_or(0, |reply| reply.code.into());
         result.enhanced = failure.enhanced.to_string();
-        result.text = cut(&as_said(failure.reply.as_ref(), &failure.text));
-        self.or_no_tls(failure.about, result)
+        result.text = truncate_text(&with_enhanced_code(failure.reply.as_ref(), &failure.text));
+        self.attribute_to_tls_failure(failure.scope, result)
     }
 }
 
@@ -386,15 +401,15 @@ pub(crate) fn unroutable(no: &NoRoute) -> v1::RecipientResult {
         v1::Verdict::Deferred
     });
     result.enhanced = no.enhanced.to_string();
-    result.text = cut(&no.text);
+    result.text = truncate_text(&no.text);
     result
 }
 
 /// The connection was lost before anything of the message could have been taken: another host, or the same one over a
 /// new connection, may try at once (RFC 5321 section 5.1).
-pub(crate) fn may_go_elsewhere(outcome: &Outcome) -> bool {
+pub(crate) fn is_retryable_connection_loss(outcome: &Outcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
-        let of_session = recipient.reply.is_some() && recipient.about == About::Session;
+        let of_session = recipient.reply.is_some() && recipient.scope == FailureScope::Session;
         let closed = of_session && recipient.stage <= Stage::Mail;
         let silent = recipient.reply.is_none() && recipient.stage < Stage::FinalDot;
         recipient.verdict == Verdict::Deferred && !recipient.ambiguous && (closed || silent)
@@ -403,18 +418,18 @@ pub(crate) fn may_go_elsewhere(outcome: &Outcome) -> bool {
 
 /// The host wants a login in the middle of a session that had one: a token has ended, or the password was changed. Over a new connection it
 /// gets one.
-pub(crate) fn wants_login(outcome: &Outcome) -> bool {
+pub(crate) fn needs_reauthentication(outcome: &Outcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         let code = recipient.reply.as_ref().map(|reply| reply.code);
         recipient.verdict == Verdict::Deferred
-            && recipient.about == About::Setup
+            && recipient.scope == FailureScope::Setup
             && matches!(code, Some(530 | 535))
     })
 }
 
 /// The sender was refused for good over a connection that had brought a message. Some hosts take one over each, and say so with the
 /// same codes ("503 nested MAIL command"): over a new connection it is heard what the refusal is about.
-pub(crate) fn may_want_another(outcome: &Outcome) -> bool {
+pub(crate) fn may_need_new_connection(outcome: &Outcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         recipient.stage == Stage::Mail
             && recipient.verdict == Verdict::Failed
@@ -423,13 +438,13 @@ pub(crate) fn may_want_another(outcome: &Outcome) -> bool {
 }
 
 /// The host took the message for somebody.
-pub(crate) fn is_taken(outcome: &Outcome) -> bool {
+pub(crate) fn any_accepted(outcome: &Outcome) -> bool {
     let mut all = outcome.recipients.iter();
     all.any(|recipient| recipient.verdict == Verdict::Delivered)
 }
 
 /// A host said itself that it takes none of those that are left now: that holds for each of its addresses.
-pub(crate) fn is_told(results: &[v1::RecipientResult]) -> bool {
+pub(crate) fn host_deferred(results: &[v1::RecipientResult]) -> bool {
     let told = |result: &v1::RecipientResult| result.code > 0;
     let later = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
     results.iter().any(|result| told(result) && later(result))
@@ -443,14 +458,14 @@ pub(crate) fn merge(
 ) -> Vec<v1::RecipientResult> {
     let Some(now) = now else { return before };
     let one = |(before, now): (v1::RecipientResult, v1::RecipientResult)| {
-        let keeps = is_our_refusal(&now) && before.verdict() == v1::Verdict::Deferred;
+        let keeps = is_local_rejection(&now) && before.verdict() == v1::Verdict::Deferred;
         if keeps { before } else { now }
     };
     before.into_iter().zip(now).map(one).collect()
 }
 
 /// What was refused for good is not believed yet.
-pub(crate) fn not_yet(outcome: &Outcome) -> Outcome {
+pub(crate) fn as_deferred(outcome: &Outcome) -> Outcome {
     let mut outcome = outcome.clone();
     for recipient in &mut outcome.recipients {
         recipient.verdict = Verdict::Deferred;
@@ -460,7 +475,7 @@ pub(crate) fn not_yet(outcome: &Outcome) -> Outcome {
 }
 
 /// The same of a result of our own.
-pub(crate) fn wait(result: &mut v1::RecipientResult) {
+pub(crate) fn make_deferred(result: &mut v1::RecipientResult) {
     result.set_verdict(v1::Verdict::Deferred);
     if result.enhanced.starts_with('5') {
         result.enhanced.replace_range(..1, "4");
@@ -468,10 +483,13 @@ pub(crate) fn wait(result: &mut v1::RecipientResult) {
 }
 
 /// A host that was not reached, or not tried, may offer what the others lack: the mail waits for it.
-pub(crate) fn wait_for_the_rest(results: &mut [v1::RecipientResult]) {
-    for result in results.iter_mut().filter(|result| is_our_refusal(result)) {
-        wait(result);
-        result.text = cut(&format!("{}; another host was not asked", result.text));
+pub(crate) fn defer_local_rejections(results: &mut [v1::RecipientResult]) {
+    for result in results
+        .iter_mut()
+        .filter(|result| is_local_rejection(result))
+    {
+        make_deferred(result);
+        result.text = truncate_text(&format!("{}; another host was not asked", result.text));
     }
 }
 
@@ -485,13 +503,13 @@ fn verdict(verdict: Verdict) -> v1::Verdict {
 
 /// The text of a reply with the enhanced code that stood before it: a report quotes the next hop as it spoke (RFC 3464
 /// 2.3.6). Without a code of its own, or without a reply, the text alone.
-pub(crate) fn as_said(reply: Option<&Reply>, text: &str) -> String {
+pub(crate) fn with_enhanced_code(reply: Option<&Reply>, text: &str) -> String {
     match reply.and_then(|reply| reply.enhanced) {
         Some(enhanced) => format!("{enhanced} {text}"),
         None => text.to_owned(),
     }
 }
 
-pub(crate) fn cut(text: &str) -> String {
+pub(crate) fn truncate_text(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace('\n', " ")
 }

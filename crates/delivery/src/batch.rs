@@ -7,14 +7,16 @@ use std::collections::HashSet;
 use events::Reason;
 use mail::Reply;
 use proto::v1;
-use smtp::client::{About, NextHop, Outcome, RecipientOutcome, Stage, Verdict, reason_of};
+use smtp::client::{
+    FailureScope, NextHop, Outcome, RecipientOutcome, Stage, Verdict, reason_from_reply,
+};
 
 /// The refusal that further transactions would get too: the host closes the connection, or it
 /// refuses this relay.
-pub(crate) fn refusal_of_all(outcome: &Outcome) -> Option<&RecipientOutcome> {
+pub(crate) fn session_wide_rejection(outcome: &Outcome) -> Option<&RecipientOutcome> {
     let all = &outcome.recipients;
     let closes = |one: &&RecipientOutcome| one.reply.as_ref().is_some_and(|it| it.code == 421);
-    let refuses_relay = all.iter().all(|one| one.about == About::Setup);
+    let refuses_relay = all.iter().all(|one| one.scope == FailureScope::Setup);
     all.iter()
         .find(closes)
         .or(all.first().filter(|_| refuses_relay))
@@ -22,29 +24,35 @@ pub(crate) fn refusal_of_all(outcome: &Outcome) -> Option<&RecipientOutcome> {
 
 /// The numbers of the `open` recipients that need a further transaction. They are always fewer than
 /// `open`, so the transactions end.
-pub(crate) fn left_over(outcome: &Outcome, open: &[v1::HandoutRecipient]) -> HashSet<u32> {
+pub(crate) fn remaining_recipients(
+    outcome: &Outcome,
+    open: &[v1::HandoutRecipient],
+) -> HashSet<u32> {
     let all = &outcome.recipients;
     let is_lost = |one: &RecipientOutcome| one.verdict == Verdict::Deferred && one.reply.is_none();
     // An item in doubt must be settled: while it waits for a connection it could be handed back.
     let ends_attempt = |one: &RecipientOutcome| one.ambiguous || is_lost(one);
-    if all.is_empty() || all.iter().any(ends_attempt) || refusal_of_all(outcome).is_some() {
+    if all.is_empty() || all.iter().any(ends_attempt) || session_wide_rejection(outcome).is_some() {
         return HashSet::new();
     }
     // If the host took nobody, a shorter list would not help (RFC 5321 section 4.5.3.1.10).
     let took_some = all.iter().any(|one| one.verdict == Verdict::Delivered);
-    let is_left = |n: &usize| all.get(*n).is_none_or(|one| took_some && is_too_many(one));
+    let is_left = |n: &usize| {
+        all.get(*n)
+            .is_none_or(|one| took_some && is_too_many_recipients(one))
+    };
     let left = (0..open.len()).filter(is_left);
     left.map(|n| open[n].recipient).collect()
 }
 
 /// The recipient was one too many for its transaction. A full mailbox (RFC 3463 X.2.2) or a full
 /// disk (X.3.1) has the same reply codes, and would be full in the next transaction too.
-fn is_too_many(outcome: &RecipientOutcome) -> bool {
+fn is_too_many_recipients(outcome: &RecipientOutcome) -> bool {
     let says_so = |reply: &Reply| {
         let has_code =
             matches!(reply.code, 452 | 552) && reply.enhanced.is_none_or(|code| code.subject == 5);
-        (has_code || outcome.about == About::Session)
-            && reason_of(reply, Stage::Rcpt, NextHop::Mx) != Reason::Mailbox
+        (has_code || outcome.scope == FailureScope::Session)
+            && reason_from_reply(reply, Stage::Rcpt, NextHop::Mx) != Reason::Mailbox
     };
     outcome.stage == Stage::Rcpt
         && outcome.verdict == Verdict::Deferred

@@ -3,13 +3,13 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use mail::BodyCheck;
+use mail::BodyVerifier;
 use mime::Rewriter;
 use proto::QueueClient;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::clock::now;
-use crate::form::{Form, Written};
+use crate::form::{ConversionStats, MessageForm};
 
 /// A range of a large body: what one Fetch gives at most.
 const FETCH_BYTES: u32 = 1024 * 1024;
@@ -17,36 +17,36 @@ const FETCH_BYTES: u32 = 1024 * 1024;
 /// The body, from the hand-out or fetched piece by piece.
 pub(crate) struct Body {
     /// `None`: the hand-out does not say what the body must be.
-    check: Option<BodyCheck>,
-    form: Form,
-    way: Way,
+    check: Option<BodyVerifier>,
+    form: MessageForm,
+    transform: Transform,
     offset: u64,
     size: u64,
     started: Instant,
 }
 
 /// What happens to each piece.
-enum Way {
+enum Transform {
     Whole,
     Rewrite(Option<Box<Rewriter>>),
 }
 
 impl Body {
-    pub(crate) fn new(work: &Work, form: &Form) -> Body {
+    pub(crate) fn new(work: &DeliveryItem, form: &MessageForm) -> Body {
         let message = work.handout.message.as_ref();
         let size = message.map_or(0, |message| message.size);
         let digest = message.and_then(proto::body_digest);
-        let (form, way) = match form {
-            Form::Whole => (Form::Whole, Way::Whole),
-            Form::Converted(plan, _) => (
-                Form::Converted(plan.clone(), Written::default()),
-                Way::Rewrite(Some(Box::new(Rewriter::new(plan.clone())))),
+        let (form, transform) = match form {
+            MessageForm::Whole => (MessageForm::Whole, Transform::Whole),
+            MessageForm::Converted(plan, _) => (
+                MessageForm::Converted(plan.clone(), ConversionStats::default()),
+                Transform::Rewrite(Some(Box::new(Rewriter::new(plan.clone())))),
             ),
         };
         Body {
-            check: digest.map(BodyCheck::new),
+            check: digest.map(BodyVerifier::new),
             form,
-            way,
+            transform,
             offset: 0,
             size,
             started: now(),
@@ -57,7 +57,7 @@ impl Body {
     pub(crate) async fn next(
         &mut self,
         queue: &QueueClient,
-        work: &Work,
+        work: &DeliveryItem,
     ) -> Result<(Bytes, bool), String> {
         let inline = &work.handout.body;
         let bytes = if !inline.is_empty() || self.size == 0 {
@@ -82,25 +82,25 @@ impl Body {
             check.update(&bytes);
         }
         self.offset += bytes.len() as u64;
-        let sent = match &mut self.way {
-            Way::Whole => bytes,
-            Way::Rewrite(rewriter) => rewrite(rewriter, &bytes, last),
+        let sent = match &mut self.transform {
+            Transform::Whole => bytes,
+            Transform::Rewrite(rewriter) => rewrite(rewriter, &bytes, last),
         };
-        if let Form::Converted(_, written) = &mut self.form {
-            written.octets += sent.len() as u64;
+        if let MessageForm::Converted(_, written) = &mut self.form {
+            written.bytes += sent.len() as u64;
             written.eight_bit |= !sent.is_ascii();
         }
         Ok((sent, last))
     }
 
     /// How it was written, with what is known of it when all is read.
-    pub(crate) fn form(self) -> Form {
+    pub(crate) fn form(self) -> MessageForm {
         self.form
     }
 
     /// Everything read so far is the message that the edge took.
-    pub(crate) fn check(&self, work: &Work) -> Result<(), String> {
-        let holds = self.check.as_ref().is_some_and(BodyCheck::holds);
+    pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), String> {
+        let holds = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
         if holds && self.offset == self.size {
             return Ok(());
         }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use resource::{DeliverySettings, ProcessName, SmartHost, TlsPolicy};
 
 use crate::http::Proxies;
-use lease::FENCE;
-use lease::KEEPALIVE_EVERY;
+use lease::FENCE_TIMEOUT;
+use lease::KEEPALIVE_INTERVAL;
 
 /// What a delivery node is told at its start.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ pub struct Config {
     /// How long a connection without work stays open for the next message.
     pub idle: Duration,
     /// How often each lease session is kept alive.
-    pub keepalive_every: Duration,
+    pub keepalive_interval: Duration,
     /// Without an answer of a shard's leader for this long, nothing more is begun or finished under its lease session.
     /// Shorter only in tests; never longer, for the queue gives the items away after 30 s.
     pub fence_after: Duration,
@@ -88,8 +88,8 @@ impl Config {
             federated_token_file: None,
             proxies: Proxies::default(),
             idle: IDLE_DEFAULT,
-            keepalive_every: KEEPALIVE_EVERY,
-            fence_after: FENCE,
+            keepalive_interval: KEEPALIVE_INTERVAL,
+            fence_after: FENCE_TIMEOUT,
             log_addresses: None,
             settings: None,
             test_domain: None,

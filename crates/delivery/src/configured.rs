@@ -8,15 +8,15 @@ use tokio::sync::watch;
 
 use crate::config::Config;
 use crate::hello;
-use crate::resolve::{Own, RouteKey};
+use crate::resolve::{OwnIdentity, RouteKey};
 
 /// See the module.
-pub(crate) struct Configured {
+pub(crate) struct LiveConfig {
     pub(crate) config: Config,
     pub(crate) catalog: watch::Receiver<Option<Arc<Catalog>>>,
 }
 
-impl Configured {
+impl LiveConfig {
     pub(crate) fn log_addresses(&self) -> AddressDetail {
         let declared = || {
             let catalog = self.catalog.borrow();
@@ -41,7 +41,7 @@ impl Configured {
     }
 
     /// Where mail of ours would come back: as this node was told, and as is declared.
-    pub(crate) fn own(&self) -> Own {
+    pub(crate) fn own_identity(&self) -> OwnIdentity {
         let config = &self.config;
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_deref();
@@ -56,7 +56,7 @@ impl Configured {
         if let Some(catalog) = catalog {
             names.extend(catalog.own_names().map(str::to_ascii_lowercase));
         }
-        Own {
+        OwnIdentity {
             names,
             addresses: config.own_addresses.clone(),
             listen: config.own_listen.clone(),
@@ -64,7 +64,7 @@ impl Configured {
     }
 
     /// What it says in EHLO.
-    pub(crate) fn hello(&self) -> mail::Host {
+    pub(crate) fn ehlo_host(&self) -> mail::Host {
         hello::host(&self.config.hostname, self.catalog.borrow().as_deref())
     }
 
@@ -95,7 +95,7 @@ impl Configured {
     }
 
     /// Where mail of a tenant for a destination goes that came at this time; `domain`: whose it is, if anybody's.
-    pub(crate) fn via(
+    pub(crate) fn route_for(
         &self,
         destination: &str,
         arrived_ms: u64,
@@ -103,11 +103,11 @@ impl Configured {
         domain: Option<&str>,
     ) -> RouteKey {
         let catalog = self.catalog.borrow();
-        self.via_by(catalog.as_deref(), destination, arrived_ms, tenant, domain)
+        self.route_in_catalog(catalog.as_deref(), destination, arrived_ms, tenant, domain)
     }
 
     /// The same by this catalog.
-    pub(crate) fn via_by(
+    pub(crate) fn route_in_catalog(
         &self,
         catalog: Option<&Catalog>,
         destination: &str,

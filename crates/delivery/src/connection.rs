@@ -19,24 +19,24 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::io::poll_read_buf;
 
-use crate::attempt::At;
+use crate::attempt::AttemptInfo;
 use crate::clock::now;
 use crate::hello;
 use crate::io_error::cause;
 use crate::login::Login;
 use crate::route::Hop;
-use crate::tls::{NextHopTls, OwnCertificate, Secured};
+use crate::tls::{ClientCertificate, NextHopTls, TlsConnection};
 
 /// Replies are short; one read takes a pipeline's worth.
 const READ_BYTES: usize = 4 * 1024;
 /// Output is gathered up to here, so that a small message and its final dot leave in one write.
-const GATHER_BYTES_MAX: usize = 32 * 1024;
+const WRITE_BUFFER_BYTES: usize = 32 * 1024;
 /// Octets of a write that a trace shows.
-const SHOWN_BYTES: usize = 200;
+const TRACE_BYTES_MAX: usize = 200;
 /// How long a broken connection is listened to: what was said before the break is in the socket already.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long what waits may go over a connection that is in clear because TLS failed: twice as long as a handshake that hangs.
-const STOPGAP_MAX: Duration = Duration::from_secs(60);
+const PLAINTEXT_FALLBACK_MAX: Duration = Duration::from_secs(60);
 
 /// What the session wants of its owner.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(crate) enum Event {
     Done(Outcome),
     /// The session ended without a transaction.
     Broken(Failure),
-    /// Call [`Connection::secure`].
+    /// Call [`Connection::start_tls`].
     StartTls,
     /// The owner's `interrupt` came.
     Interrupted,
@@ -60,7 +60,7 @@ pub(crate) struct Connection {
     session: Session,
     socket: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     read: BytesMut,
-    gathered: BytesMut,
+    write_buffer: BytesMut,
     write_timeout: Duration,
     opened: Instant,
     /// The other end.
@@ -72,15 +72,15 @@ pub(crate) struct Connection {
     /// The CA bundles under which it was opened.
     pub(crate) ca_bundles: Vec<CaBundle>,
     /// Why there is none, where the host offers it; else empty.
-    pub(crate) no_tls: String,
+    pub(crate) tls_failure: String,
     /// Why it is remarkable that there is none; else empty.
-    pub(crate) in_clear: &'static str,
+    pub(crate) plaintext_reason: &'static str,
     /// With what this relay logged in there.
     pub(crate) login: Option<Login>,
     /// What is written may be a password.
-    hides: bool,
+    redact_writes: bool,
     /// It brought a message.
-    pub(crate) took: bool,
+    pub(crate) has_delivered: bool,
 }
 
 /// What is read and written may hold a password.
@@ -93,9 +93,9 @@ impl fmt::Debug for Connection {
 
 /// Why a connection did not come about, for people.
 #[derive(Debug)]
-pub(crate) enum Unopened {
+pub(crate) enum OpenError {
     /// The host was not reached.
-    Unreached(String),
+    Unreachable(String),
     /// It was, but there is no TLS with it.
     Tls(String),
 }
@@ -111,12 +111,12 @@ impl Connection {
         connect: Duration,
         login: Option<&Login>,
         tls: &NextHopTls,
-    ) -> Result<Connection, Unopened> {
+    ) -> Result<Connection, OpenError> {
         let start = now();
         let socket = match tokio::time::timeout(connect, TcpStream::connect(hop.address)).await {
             Ok(Ok(socket)) => socket,
             Ok(Err(error)) => {
-                return Err(Unopened::Unreached(format!(
+                return Err(OpenError::Unreachable(format!(
                     "cannot connect to {} [{}]: {}",
                     hop.host,
                     hop.address,
@@ -124,7 +124,7 @@ impl Connection {
                 )));
             }
             Err(_) => {
-                return Err(Unopened::Unreached(format!(
+                return Err(OpenError::Unreachable(format!(
                     "cannot connect to {} [{}]: no answer for {connect:?}",
                     hop.host, hop.address
                 )));
@@ -134,13 +134,13 @@ impl Connection {
         let _ = socket.set_nodelay(true);
         let write_timeout = config.timeouts.block;
         let connect_ms = millis(now() - start);
-        let hides = config.login.is_some();
-        let config = hello::over(&socket, config);
+        let redact_writes = config.login.is_some();
+        let config = hello::with_local_address(&socket, config);
         let (session, socket, tls) = match hop.tls {
             TlsPolicy::Implicit => {
                 let own = login.and_then(|login| login.certificate.as_ref());
-                let secured = tls.secure(&hop, own, socket).await;
-                let (socket, tls) = secured.map_err(Unopened::Tls)?;
+                let secured = tls.handshake(&hop, own, socket).await;
+                let (socket, tls) = secured.map_err(OpenError::Tls)?;
                 (Session::over_tls(config, now()), Either::Right(socket), tls)
             }
             _ => {
@@ -148,33 +148,33 @@ impl Connection {
                 (session, Either::Left(socket), String::new())
             }
         };
-        let (read, gathered) = (BytesMut::new(), BytesMut::new());
+        let (read, write_buffer) = (BytesMut::new(), BytesMut::new());
         Ok(Connection {
             session,
             socket,
             read,
-            gathered,
+            write_buffer,
             write_timeout,
             opened: start,
             hop,
             connect_ms,
             tls,
             ca_bundles: Vec::new(),
-            no_tls: String::new(),
-            in_clear: "",
+            tls_failure: String::new(),
+            plaintext_reason: "",
             login: login.cloned(),
-            hides,
-            took: false,
+            redact_writes,
+            has_delivered: false,
         })
     }
 
     /// The first non-SMTP line that the peer sent. Log it, but never show it to tenants.
-    pub(crate) fn noise(&self) -> Option<&str> {
+    pub(crate) fn unexpected_line(&self) -> Option<&str> {
         self.session.noise()
     }
 
     /// What the host offers.
-    pub(crate) fn offered(&self) -> &Extensions {
+    pub(crate) fn extensions(&self) -> &Extensions {
         self.session.extensions()
     }
 
@@ -184,20 +184,20 @@ impl Connection {
     }
 
     /// Content goes with BDAT (RFC 3030).
-    pub(crate) fn chunks(&self) -> bool {
+    pub(crate) fn uses_bdat(&self) -> bool {
         self.session.uses_chunks()
     }
 
-    /// See [`Session::lost_count`].
+    /// See [`Session::pipelining_failed`].
     pub(crate) fn lost_count(&self) -> bool {
-        self.session.lost_count()
+        self.session.pipelining_failed()
     }
 
     /// The handshake, after [`Event::StartTls`]. What came in clear and is not read yet is gone (RFC 3207 section 4.2).
     ///
     /// # Errors
     /// Why there is no TLS, for people.
-    pub(crate) async fn secure(mut self, tls: &NextHopTls) -> Result<Connection, String> {
+    pub(crate) async fn start_tls(mut self, tls: &NextHopTls) -> Result<Connection, String> {
         self.flush().await;
         self.read.clear();
         let Either::Left(socket) = self.socket else {
@@ -205,7 +205,7 @@ impl Connection {
         };
         let own = self.login.as_ref();
         let own = own.and_then(|login| login.certificate.as_ref());
-        let (socket, facts): Secured = tls.secure(&self.hop, own, socket).await?;
+        let (socket, facts): TlsConnection = tls.handshake(&self.hop, own, socket).await?;
         self.socket = Either::Right(socket);
         self.tls = facts;
         self.session.answer(Answer::Secured, now());
@@ -213,34 +213,34 @@ impl Connection {
     }
 
     /// Where an attempt over this connection is, which began at `start`.
-    pub(crate) fn at(&self, start: Instant) -> At {
-        At {
+    pub(crate) fn attempt_info(&self, start: Instant) -> AttemptInfo {
+        AttemptInfo {
             tls: self.tls.clone(),
-            no_tls: self.no_tls.clone(),
-            in_clear: self.in_clear,
+            no_tls: self.tls_failure.clone(),
+            in_clear: self.plaintext_reason,
             dsn: self.session.extensions().dsn,
-            ..At::hop(&self.hop, self.connect_ms, millis(now() - start))
+            ..AttemptInfo::for_hop(&self.hop, self.connect_ms, millis(now() - start))
         }
     }
 
     /// The session ended for STARTTLS, or so soon after the handshake that TLS must be why: hosts say only then that they do not like
     /// it.
-    pub(crate) fn broke_by_tls(&self, failure: &Failure) -> bool {
+    pub(crate) fn is_tls_failure(&self, failure: &Failure) -> bool {
         let soon = failure.stage <= Stage::Hello && failure.reply.is_none();
         failure.stage == Stage::StartTls || self.session.is_secured() && soon
     }
 
     /// The session ended right after the host had seen this relay's certificate: under TLS 1.3 it refuses one so.
-    pub(crate) fn broke_by_certificate(&self, failure: &Failure) -> bool {
+    pub(crate) fn is_client_certificate_rejection(&self, failure: &Failure) -> bool {
         let own = self.login.as_ref();
         let own = own.and_then(|login| login.certificate.as_ref());
-        own.is_some_and(OwnCertificate::is_shown) && self.broke_by_tls(failure)
+        own.is_some_and(ClientCertificate::was_presented) && self.is_tls_failure(failure)
     }
 
     /// It is in clear because TLS failed, and has done its work: what waited with it is sent (`idle`), or its time is up. Other mail
     /// gets another try at TLS.
-    pub(crate) fn is_spent_stopgap(&self, idle: bool) -> bool {
-        !self.no_tls.is_empty() && (idle || now() - self.opened >= STOPGAP_MAX)
+    pub(crate) fn should_close_plaintext_fallback(&self, idle: bool) -> bool {
+        !self.tls_failure.is_empty() && (idle || now() - self.opened >= PLAINTEXT_FALLBACK_MAX)
     }
 
     /// Answers a question.
@@ -255,7 +255,7 @@ impl Connection {
             match self.session.drain() {
                 Output::Write(bytes) => self.write(bytes).await,
                 Output::Ask(question) => {
-                    self.hides = false;
+                    self.redact_writes = false;
                     return Event::Ask(question);
                 }
                 Output::Done(outcome) => return Event::Done(outcome),
@@ -266,7 +266,7 @@ impl Connection {
                     return Event::Closed;
                 }
                 Output::Wait(until) => {
-                    if !self.gathered.is_empty() {
+                    if !self.write_buffer.is_empty() {
                         self.flush().await;
                         continue;
                     }
@@ -286,59 +286,59 @@ impl Connection {
         match got {
             Ok(0) => self
                 .session
-                .lost("the next hop closed the connection", now()),
+                .connection_lost("the next hop closed the connection", now()),
             // Without TLS's farewell, as many do. Nothing in SMTP ends by the end of its connection.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => self
                 .session
-                .lost("the next hop closed the connection", now()),
-            Ok(_) => self.fed(),
+                .connection_lost("the next hop closed the connection", now()),
+            Ok(_) => self.feed_session(),
             Err(error) => self
                 .session
-                .lost(&format!("the connection broke: {}", cause(&error)), now()),
+                .connection_lost(&format!("the connection broke: {}", cause(&error)), now()),
         }
     }
 
     async fn write(&mut self, bytes: Bytes) {
         // The session's own buffer is taken over: a small message is not copied once more.
-        match self.gathered.is_empty() && bytes.is_unique() {
-            true => self.gathered = BytesMut::from(bytes),
-            false => self.gathered.extend_from_slice(&bytes),
+        match self.write_buffer.is_empty() && bytes.is_unique() {
+            true => self.write_buffer = BytesMut::from(bytes),
+            false => self.write_buffer.extend_from_slice(&bytes),
         }
-        if self.gathered.len() >= GATHER_BYTES_MAX {
+        if self.write_buffer.len() >= WRITE_BUFFER_BYTES {
             self.flush().await;
         }
     }
 
     /// Before a decision that must be fresh when the next octets leave: whatever could take long goes first.
     pub(crate) async fn flush_if_long(&mut self) {
-        if self.gathered.len() > GATHER_BYTES_MAX / 2 {
+        if self.write_buffer.len() > WRITE_BUFFER_BYTES / 2 {
             self.flush().await;
         }
     }
 
     /// Puts what is gathered on the wire. An error is told to the session.
     pub(crate) async fn flush(&mut self) {
-        if self.gathered.is_empty() {
+        if self.write_buffer.is_empty() {
             return;
         }
-        let bytes = self.gathered.split();
-        let shown = if self.hides {
+        let bytes = self.write_buffer.split();
+        let shown = if self.redact_writes {
             0
         } else {
-            bytes.len().min(SHOWN_BYTES)
+            bytes.len().min(TRACE_BYTES_MAX)
         };
         tracing::trace!(hop = %self.hop.address, octets = bytes.len(), start = %bytes[..shown].escape_ascii(), "sent");
         let until = tokio::time::Instant::now() + self.write_timeout;
         match timeout_at(until, self.write_while_reading(bytes)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                self.hear_last_words().await;
+                self.read_final_replies().await;
                 self.session
-                    .lost(&format!("the connection broke: {}", cause(&error)), now());
+                    .connection_lost(&format!("the connection broke: {}", cause(&error)), now());
             }
             Err(_) => self
                 .session
-                .lost("the next hop took no octets for too long", now()),
+                .connection_lost("the next hop took no octets for too long", now()),
         }
     }
 
@@ -368,8 +368,8 @@ impl Connection {
                 // That it sends nothing more is no reason not to take the rest; if it does not, the write says so.
                 Poll::Ready(Ok(0) | Err(_)) => reads = false,
                 Poll::Ready(Ok(_)) => {
-                    self.fed();
-                    if self.session.is_over() {
+                    self.feed_session();
+                    if self.session.is_closed() {
                         return Ok(());
                     }
                 }
@@ -385,24 +385,24 @@ impl Connection {
     }
 
     /// After a write that failed: what the other end had said before is still there to be read.
-    async fn hear_last_words(&mut self) {
+    async fn read_final_replies(&mut self) {
         let hear = async {
             loop {
                 self.read.reserve(READ_BYTES);
                 match self.socket.read_buf(&mut self.read).await {
                     Ok(0) | Err(_) => return,
-                    Ok(_) => self.fed(),
+                    Ok(_) => self.feed_session(),
                 }
-                if self.session.is_over() {
+                if self.session.is_closed() {
                     return;
                 }
             }
         };
-        let _ = tokio::time::timeout(LAST_WORDS, hear).await;
+        let _ = tokio::time::timeout(FINAL_READ_TIMEOUT, hear).await;
     }
 
     /// What was read goes to the session.
-    fn fed(&mut self) {
+    fn feed_session(&mut self) {
         let bytes = self.read.split().freeze();
         tracing::trace!(hop = %self.hop.address, bytes = %bytes.escape_ascii(), "received");
         self.session.feed(bytes, now());

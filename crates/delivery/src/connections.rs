@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use tokio::sync::mpsc;
 
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::next_hop::NextHopQueue;
 
 /// See the module.
@@ -13,21 +13,21 @@ pub(crate) struct Connections {
     open: AtomicU32,
     /// A next hop waits because the node has all its connections: those without mail close.
     pub(crate) starved: AtomicBool,
-    configured: Arc<Configured>,
+    configured: Arc<LiveConfig>,
     /// A worker is started for each. The limit bounds the channel.
-    wanted: mpsc::UnboundedSender<Arc<NextHopQueue>>,
+    worker_requests: mpsc::UnboundedSender<Arc<NextHopQueue>>,
 }
 
 impl Connections {
     pub(crate) fn new(
-        configured: Arc<Configured>,
-        wanted: mpsc::UnboundedSender<Arc<NextHopQueue>>,
+        configured: Arc<LiveConfig>,
+        worker_requests: mpsc::UnboundedSender<Arc<NextHopQueue>>,
     ) -> Connections {
         Connections {
             open: AtomicU32::new(0),
             starved: AtomicBool::new(false),
             configured,
-            wanted,
+            worker_requests,
         }
     }
 
@@ -44,7 +44,7 @@ impl Connections {
         }
         self.open.fetch_add(1, Ordering::Relaxed);
         // The receiver lives as long as the node.
-        let _ = self.wanted.send(next_hop.clone());
+        let _ = self.worker_requests.send(next_hop.clone());
     }
 
     /// A connection's task ended.

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use resource::Catalog;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::route::NoRoute;
 
 /// Domains that are remembered; more are not declared in any cluster that was measured.
@@ -14,14 +14,14 @@ const DOMAINS_MAX: usize = 100_000;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Declared {
+pub(crate) struct KnownInboundDomains {
     domains: Mutex<HashSet<String>>,
 }
 
-impl Declared {
+impl KnownInboundDomains {
     /// Remembers an item's domain when it is declared, or must have been: nobody's client may bring mail to any other. A report has
     /// no such client either, whatever its domain.
-    pub(crate) fn see(&self, work: &Work, catalog: Option<&Catalog>) {
+    pub(crate) fn observe(&self, work: &DeliveryItem, catalog: Option<&Catalog>) {
         let domain = work.destination();
         let is_declared = catalog.is_some_and(|catalog| catalog.inbound(domain).is_some());
         let message = work.handout.message.as_ref();
@@ -37,13 +37,13 @@ impl Declared {
     }
 
     /// Why there is no route: for a domain that was declared, a way back to this relay is nothing final.
-    pub(crate) fn judge(&self, domain: &str, no: NoRoute) -> NoRoute {
+    pub(crate) fn soften_loop_error(&self, domain: &str, no_route: NoRoute) -> NoRoute {
         let domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
-        if !no.is_loop() || !domains.contains(domain) {
-            return no;
+        if !no_route.is_loop() || !domains.contains(domain) {
+            return no_route;
         }
-        let no = NoRoute::undeclared(domain);
-        tracing::warn!(domain, "mail waits: {}", no.text);
-        no
+        let no_route = NoRoute::undeclared(domain);
+        tracing::warn!(domain, "mail waits: {}", no_route.text);
+        no_route
     }
 }

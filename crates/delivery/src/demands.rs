@@ -8,7 +8,7 @@ use futures::future::join_all;
 use resource::DeliverySettings;
 use tls_policy::dane::{Dane, Tlsa};
 use tls_policy::sts::{Mode, Policy};
-use tls_policy::{Demand, Published};
+use tls_policy::{TlsRequirement, TlsaStatus};
 
 use crate::route::ANY_DOMAIN;
 
@@ -21,23 +21,23 @@ pub(crate) async fn published(
     domain: &str,
     hosts: &[MxHost],
     port: u16,
-) -> Vec<Published> {
+) -> Vec<TlsaStatus> {
     let asked = hosts.iter().take(TLSA_HOSTS_MAX);
-    let asked = asked.map(|mx| of_host(resolver, domain, &mx.host, port));
+    let asked = asked.map(|mx| lookup_host_tlsa(resolver, domain, &mx.host, port));
     let mut all = join_all(asked).await;
-    all.resize(hosts.len(), Published::Unknown);
+    all.resize(hosts.len(), TlsaStatus::Unknown);
     all
 }
 
-async fn of_host(resolver: &Resolver, domain: &str, host: &str, port: u16) -> Published {
-    if crate::route::address_in(host).is_some() {
-        return Published::Nothing;
+async fn lookup_host_tlsa(resolver: &Resolver, domain: &str, host: &str, port: u16) -> TlsaStatus {
+    if crate::route::parse_mx_address(host).is_some() {
+        return TlsaStatus::Nothing;
     }
     match resolver.host_tlsa(host, port).await {
-        HostTlsa::Absent | HostTlsa::Insecure => Published::Nothing,
+        HostTlsa::Absent | HostTlsa::Insecure => TlsaStatus::Nothing,
         HostTlsa::TempFail(error) => {
             tracing::debug!(host, error, "the TLSA lookup failed");
-            Published::Unknown
+            TlsaStatus::Unknown
         }
         HostTlsa::Secure { base, records } => {
             let records = records.into_iter().map(|one| Tlsa {
@@ -47,7 +47,7 @@ async fn of_host(resolver: &Resolver, domain: &str, host: &str, port: u16) -> Pu
                 data: one.data,
             });
             let dane = Dane::new(&base, domain, records.collect());
-            dane.map_or(Published::Unusable, Published::Usable)
+            dane.map_or(TlsaStatus::Unusable, TlsaStatus::Usable)
         }
     }
 }
@@ -60,7 +60,7 @@ pub(crate) fn is_sts_exception(settings: &DeliverySettings, domain: &str) -> boo
 
 /// The policy as this pool applies it. The cached copy stays as it was published, because other
 /// pools share it.
-pub(crate) fn relax(
+pub(crate) fn apply_sts_exceptions(
     mut policy: Arc<Policy>,
     domain: &str,
     settings: &DeliverySettings,
@@ -74,30 +74,33 @@ pub(crate) fn relax(
 /// One demand for each host, or none at all where no host has one. `published` is empty where DANE does not apply.
 pub(crate) fn decide(
     hosts: &[MxHost],
-    published: Vec<Published>,
+    published: Vec<TlsaStatus>,
     policy: Option<&Policy>,
-) -> Vec<Demand> {
+) -> Vec<TlsRequirement> {
     let published = published
         .into_iter()
-        .chain(std::iter::repeat(Published::Nothing));
+        .chain(std::iter::repeat(TlsaStatus::Nothing));
     let each = hosts.iter().zip(published);
-    let demands: Vec<Demand> = each
-        .map(|(mx, tlsa)| Demand::of(&mx.host, tlsa, policy))
+    let demands: Vec<TlsRequirement> = each
+        .map(|(mx, tlsa)| TlsRequirement::for_host(&mx.host, tlsa, policy))
         .collect();
-    match demands.iter().all(|demand| *demand == Demand::Nothing) {
+    match demands
+        .iter()
+        .all(|demand| *demand == TlsRequirement::Nothing)
+    {
         true => Vec::new(),
         false => demands,
     }
 }
 
 /// Why a host gets no mail, if it gets none. The text has [`ANY_DOMAIN`].
-pub(crate) fn exclusion(host: &str, demand: &Demand) -> Option<String> {
+pub(crate) fn exclusion_reason(host: &str, demand: &TlsRequirement) -> Option<String> {
     match demand {
-        Demand::Unlisted => Some(format!(
+        TlsRequirement::Unlisted => Some(format!(
             "the MTA-STS policy of {ANY_DOMAIN} does not list its MX host {host}, and no listed host has an address; the domain's \
              administrator must correct the policy or the MX records"
         )),
-        Demand::Unknown => Some(format!(
+        TlsRequirement::Unknown => Some(format!(
             "DANE forbids delivery to {host} while the lookup of its addresses or TLSA records fails; check the name servers and the \
              signatures of its zone"
         )),
@@ -106,7 +109,7 @@ pub(crate) fn exclusion(host: &str, demand: &Demand) -> Option<String> {
 }
 
 /// Why a host with which there is no TLS as demanded gets no mail; `cause` says what happened.
-pub(crate) fn unmet(demand: &Demand, cause: &str) -> String {
+pub(crate) fn unmet_policy_message(demand: &TlsRequirement, cause: &str) -> String {
     match demand.is_dane() {
         true => format!("DANE forbids delivery to this host: {cause}"),
         false => format!("the domain's MTA-STS policy forbids delivery to this host: {cause}"),
@@ -114,10 +117,10 @@ pub(crate) fn unmet(demand: &Demand, cause: &str) -> String {
 }
 
 /// Counts a host that was judged by a policy.
-pub(crate) fn count(demand: &Demand, is_met: bool) {
+pub(crate) fn record_policy_result(demand: &TlsRequirement, is_met: bool) {
     let policy = match demand {
-        Demand::Nothing => return,
-        Demand::Testing { .. } => "mta_sts_testing",
+        TlsRequirement::Nothing => return,
+        TlsRequirement::Testing { .. } => "mta_sts_testing",
         _ if demand.is_dane() => "dane",
         _ => "mta_sts",
     };

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use lease::{ItemId, Pause, Stop};
+use lease::{ItemId, Pause, StopReason};
 use proto::v1;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::clock::now;
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::connections::Connections;
 use crate::lifecycle::Lifecycle;
 use crate::lookup::Lookup;
@@ -23,28 +23,28 @@ use crate::outcomes::Outcomes;
 use crate::parking::Parking;
 use crate::resolve::RouteKey;
 use crate::route;
-use crate::site::Sites;
+use crate::site::SiteCache;
 
 /// See the module.
 pub(crate) struct Dispatcher {
-    pub(crate) configured: Arc<Configured>,
+    pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) notices: Notices,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) next_hops: Arc<NextHops>,
-    pub(crate) sites: Arc<Sites>,
+    pub(crate) sites: Arc<SiteCache>,
     pub(crate) lookup: Arc<Lookup>,
     pub(crate) parking: Arc<Parking>,
     pub(crate) connections: Arc<Connections>,
     /// The mail that waits for the MX of its domain.
-    pub(crate) looking_up: Mutex<HashMap<String, Vec<Work>>>,
+    pub(crate) looking_up: Mutex<HashMap<String, Vec<DeliveryItem>>>,
     /// The queue's shards, between which a destination's window is divided.
     pub(crate) shards: AtomicU32,
 }
 
 impl Dispatcher {
     /// Gives an item to the next hop that `via` leads to.
-    pub(crate) fn route(self: &Arc<Self>, work: Work, via: RouteKey) {
+    pub(crate) fn route(self: &Arc<Self>, work: DeliveryItem, via: RouteKey) {
         let domain = match &via {
             RouteKey::Mx(domain) if route::literal(domain).is_none() => domain,
             _ => return self.enqueue_at(work, &self.next_hops.get(via)),
@@ -53,7 +53,7 @@ impl Dispatcher {
             return self.enqueue_at(work, &self.next_hops.get(RouteKey::Site(site)));
         }
         // It had no hosts lately. Its next connection looks again.
-        let own = self.next_hops.known(&via);
+        let own = self.next_hops.get_existing(&via);
         if let Some(next_hop) = own.filter(|_| self.sites.latest(domain).is_none()) {
             return self.enqueue_at(work, &next_hop);
         }
@@ -67,21 +67,21 @@ impl Dispatcher {
     }
 
     async fn look_up(self: Arc<Self>, domain: String) {
-        let next_hop = self.next_hop_of(&domain).await;
+        let next_hop = self.resolve_next_hop(&domain).await;
         let waiting = lock(&self.looking_up).remove(&domain);
-        self.move_on(waiting.unwrap_or_default(), &next_hop);
+        self.reroute(waiting.unwrap_or_default(), &next_hop);
     }
 
     /// Looks a domain up, and gives the next hop of its mail.
-    pub(crate) async fn next_hop_of(&self, domain: &str) -> Arc<NextHopQueue> {
+    pub(crate) async fn resolve_next_hop(&self, domain: &str) -> Arc<NextHopQueue> {
         let found = self
             .lifecycle
-            .leaving
-            .run_until_cancelled(self.lookup.site_of(domain))
+            .draining
+            .run_until_cancelled(self.lookup.resolve_site(domain))
             .await;
         let Some(site) = found.flatten() else {
             // The domain's own next hop knows what to make of any other answer. It never connects.
-            self.sites.forget(domain);
+            self.sites.mark_no_hosts(domain);
             return self.next_hops.get(RouteKey::Mx(domain.to_owned()));
         };
         let next_hop = self.next_hops.get(RouteKey::Site(Arc::new(site)));
@@ -92,18 +92,22 @@ impl Dispatcher {
     }
 
     /// Gives an item back if it may still go by `via`. If its domain's demands have changed since it was routed, it moves on instead.
-    pub(crate) fn unless_superseded(&self, work: Work, via: &RouteKey) -> Option<Work> {
+    pub(crate) fn reroute_if_stale(
+        &self,
+        work: DeliveryItem,
+        via: &RouteKey,
+    ) -> Option<DeliveryItem> {
         let RouteKey::Site(site) = via else {
             return Some(work);
         };
         let Some(latest) = self.sites.superseding(&work.recipient_domain(), site) else {
             return Some(work);
         };
-        self.move_on(vec![work], &self.next_hops.get(RouteKey::Site(latest)));
+        self.reroute(vec![work], &self.next_hops.get(RouteKey::Site(latest)));
         None
     }
 
-    pub(crate) fn move_on(&self, items: Vec<Work>, next_hop: &Arc<NextHopQueue>) {
+    pub(crate) fn reroute(&self, items: Vec<DeliveryItem>, next_hop: &Arc<NextHopQueue>) {
         for work in items {
             if self.outcomes.admit(work.item) {
                 self.enqueue_at(work, next_hop);
@@ -111,10 +115,10 @@ impl Dispatcher {
         }
     }
 
-    fn enqueue_at(&self, work: Work, next_hop: &Arc<NextHopQueue>) {
+    fn enqueue_at(&self, work: DeliveryItem, next_hop: &Arc<NextHopQueue>) {
         let destination = work.destination();
         let shards = self.shards.load(Ordering::Relaxed);
-        if let Some(items) = next_hop.news(destination, shards, now()) {
+        if let Some(items) = next_hop.window_update(destination, shards, now()) {
             self.notices
                 .send(LeaseNotice::Window(destination.to_string(), items));
         }
@@ -122,8 +126,8 @@ impl Dispatcher {
             Enqueued::Waits => {}
             Enqueued::Connect => self.connections.start(next_hop),
             Enqueued::Dead(work, left) => {
-                self.say_busy(next_hop, work.destination(), &left);
-                self.put_off(next_hop, *work, &left);
+                self.report_backoff(next_hop, work.destination(), &left);
+                self.defer_for_backoff(next_hop, *work, &left);
             }
             Enqueued::Surplus(surplus) => self.parking.park(next_hop, *surplus),
         }
@@ -131,18 +135,23 @@ impl Dispatcher {
 
     /// A next hop is left alone and takes no item now: it goes back untried, and is not handed out before the pause is over. Where other
     /// mail of its destination may go another way, it waits by itself, with the reason.
-    pub(crate) fn put_off(&self, next_hop: &NextHopQueue, work: Work, pause: &Pause) {
-        if !self.may_part(&next_hop.via) {
-            return self.outcomes.give_up(work.item, Stop::Fenced);
+    pub(crate) fn defer_for_backoff(
+        &self,
+        next_hop: &NextHopQueue,
+        work: DeliveryItem,
+        pause: &Pause,
+    ) {
+        if !self.has_alternate_routes(&next_hop.via) {
+            return self.outcomes.give_up(work.item, StopReason::Fenced);
         }
-        next_hop.hold(&work);
+        next_hop.track_unattempted(&work);
         // RFC 3463 X.4.1: no answer from host.
         self.outcomes.defer_untried(work, "4.4.1", &pause.text);
     }
 
     /// A destination's mail goes by a next hop that is left alone. The queue hears it only where none of it may go another way.
-    pub(crate) fn say_busy(&self, next_hop: &NextHopQueue, destination: &str, pause: &Pause) {
-        if !self.may_part(&next_hop.via) {
+    pub(crate) fn report_backoff(&self, next_hop: &NextHopQueue, destination: &str, pause: &Pause) {
+        if !self.has_alternate_routes(&next_hop.via) {
             let destination = destination.to_owned();
             self.notices
                 .send(LeaseNotice::Busy(destination, pause.clone()));
@@ -151,16 +160,16 @@ impl Dispatcher {
 
     /// Mail for the same destination may go another way because of who sent it, or because only
     /// some of its recipients are caught.
-    fn may_part(&self, via: &RouteKey) -> bool {
+    fn has_alternate_routes(&self, via: &RouteKey) -> bool {
         self.configured.catches()
             || (!matches!(via, RouteKey::Fixed(_)) && self.configured.routes_by_sender())
     }
 
     /// Several times a second, and when pauses change: moves mail between hand and queue, and starts what may start.
-    pub(crate) fn look_after(&self, now: Instant) {
-        if self.lifecycle.leaving.is_cancelled() {
+    pub(crate) fn maintain(&self, now: Instant) {
+        if self.lifecycle.draining.is_cancelled() {
             // A connection that ends puts its item back.
-            self.hand_back();
+            self.release_waiting();
         }
         // Those that are still starved say so again.
         self.connections.starved.store(false, Ordering::Relaxed);
@@ -169,13 +178,13 @@ impl Dispatcher {
         for next_hop in &active {
             if !withdrawn.is_empty() {
                 for work in next_hop.take_items(&withdrawn) {
-                    self.outcomes.give_up(work.item, Stop::Fenced);
+                    self.outcomes.give_up(work.item, StopReason::Fenced);
                 }
             }
             for surplus in next_hop.trim(now) {
                 self.parking.park(next_hop, surplus);
             }
-            (0..next_hop.kick(now)).for_each(|_| self.connections.start(next_hop));
+            (0..next_hop.wake_connections(now)).for_each(|_| self.connections.start(next_hop));
         }
         if self.connections.starved.load(Ordering::Relaxed) {
             active.iter().for_each(|next_hop| next_hop.wake_unused());
@@ -199,10 +208,10 @@ impl Dispatcher {
     }
 
     /// Hands back all items that no connection has begun.
-    pub(crate) fn hand_back(&self) {
+    pub(crate) fn release_waiting(&self) {
         let next_hops = self.next_hops.all();
         for work in next_hops.iter().flat_map(|next_hop| next_hop.drain()) {
-            self.outcomes.give_up(work.item, Stop::Fenced);
+            self.outcomes.give_up(work.item, StopReason::Fenced);
         }
     }
 }

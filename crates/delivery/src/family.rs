@@ -6,7 +6,7 @@ use std::net::IpAddr;
 ///
 /// # Errors
 /// None is left: that is no word of the DNS on the host, and its mail waits. For people.
-pub(crate) fn usable(
+pub(crate) fn usable_addresses(
     host: &str,
     ips: Vec<IpAddr>,
     ipv4_only: bool,
@@ -31,13 +31,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_of_the_addresses_of_a_host() {
+    fn ipv4_only_filters_addresses() {
         let ips = |ips: &[&str]| -> Vec<IpAddr> {
             let ips = ips.iter().map(|ip| ip.parse().expect("an address"));
             ips.collect()
         };
         let own = |ip: IpAddr| ip.to_string() == "2001:db8::99";
-        let left = |of: &[&str], ipv4_only| usable("mx.test", ips(of), ipv4_only, own);
+        let left = |of: &[&str], ipv4_only| usable_addresses("mx.test", ips(of), ipv4_only, own);
         let both = ["2001:db8::1", "192.0.2.1"];
         assert_eq!(left(&both, false), Ok(ips(&both)));
         assert_eq!(left(&both, true), Ok(ips(&["192.0.2.1"])));

@@ -7,31 +7,31 @@ use lease::Pause;
 use resource::Catalog;
 
 use crate::clock::now;
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::limits::Limits;
 use crate::login::Logins;
 use crate::next_hops::NextHops;
 use crate::notice::Notices;
 use crate::parking::Parking;
 use crate::resolve::RouteKey;
-use crate::site::Sites;
+use crate::site::SiteCache;
 use crate::tls::TrustChange;
 
 /// Next hops that are looked at without a pause: there may be a hundred thousand of them.
-const AT_ONCE: usize = 1_000;
+const NEXT_HOPS_PER_YIELD: usize = 1_000;
 
 /// See the module.
-pub(crate) struct Changes {
-    pub(crate) configured: Arc<Configured>,
+pub(crate) struct ChangeWatcher {
+    pub(crate) configured: Arc<LiveConfig>,
     pub(crate) notices: Notices,
     pub(crate) limits: Arc<Limits>,
     pub(crate) logins: Arc<Logins>,
     pub(crate) next_hops: Arc<NextHops>,
-    pub(crate) sites: Arc<Sites>,
+    pub(crate) sites: Arc<SiteCache>,
     pub(crate) parking: Arc<Parking>,
 }
 
-impl Changes {
+impl ChangeWatcher {
     /// Follows the secrets until nobody can change them any more.
     pub(crate) async fn follow_credentials(self: Arc<Self>) {
         let mut credentials = self.logins.credentials();
@@ -39,7 +39,7 @@ impl Changes {
         while credentials.changed().await.is_ok() {
             let after = credentials.borrow_and_update().clone();
             let is_changed = |name: &str| before.get(name) != after.get(name);
-            self.next_hops.try_again(is_changed);
+            self.next_hops.retry_after_credential_change(is_changed);
             before = after;
         }
     }
@@ -48,45 +48,48 @@ impl Changes {
     pub(crate) async fn follow_routes(self: Arc<Self>) {
         let mut catalog = self.configured.catalog.clone();
         let mut before = catalog.borrow_and_update().clone().unwrap_or_default();
-        self.limits.declare(&before);
+        self.limits.apply_catalog(&before);
         while catalog.changed().await.is_ok() {
             let after = catalog.borrow_and_update().clone().unwrap_or_default();
-            self.limits.declare(&after);
-            self.moved(&before, &after).await;
+            self.limits.apply_catalog(&after);
+            self.retry_rerouted(&before, &after).await;
             before = after;
         }
     }
 
     /// Mail that goes elsewhere from now on is due at once, and what its former next hop asked for does not hold for the new one.
-    async fn moved(&self, before: &Catalog, after: &Catalog) {
-        let tenants = after.tenants_moved(before);
-        let ways = |catalog, to: &str| {
-            [0, u64::MAX].map(|at| self.configured.via_by(Some(catalog), to, at, "", None))
+    async fn retry_rerouted(&self, before: &Catalog, after: &Catalog) {
+        let tenants = after.tenants_with_changed_smart_hosts(before);
+        let routes = |catalog, to: &str| {
+            [0, u64::MAX].map(|at| {
+                self.configured
+                    .route_in_catalog(Some(catalog), to, at, "", None)
+            })
         };
         let trust = TrustChange::new(before, after);
         let is_repaced = before.pacing() != after.pacing();
-        self.parking.wake_moved(|lane| {
+        self.parking.wake_rerouted(|lane| {
             is_repaced
                 || tenants.contains(&lane.tenant)
-                || ways(before, &lane.destination) != ways(after, &lane.destination)
+                || routes(before, &lane.destination) != routes(after, &lane.destination)
         });
-        for next_hops in self.next_hops.all().chunks(AT_ONCE) {
+        for next_hops in self.next_hops.all().chunks(NEXT_HOPS_PER_YIELD) {
             for next_hop in next_hops {
-                let mut destinations: HashSet<Arc<str>> = next_hop.held_destinations();
+                let mut destinations: HashSet<Arc<str>> = next_hop.deferred_destinations();
                 destinations.extend(next_hop.destinations());
                 if !trust.affects_route(&next_hop.via) {
                     destinations.retain(|to| {
-                        trust.affects_domain(to) || ways(before, to) != ways(after, to)
+                        trust.affects_domain(to) || routes(before, to) != routes(after, to)
                     });
                 }
-                let items = next_hop.take_moved(&destinations, &tenants);
+                let items = next_hop.take_rerouted(&destinations, &tenants);
                 if destinations.is_empty() && items.is_empty() {
                     continue;
                 }
                 tracing::debug!(site = %next_hop.via, items = items.len(), "the route or the trusted CAs of its mail changed");
-                destinations.extend(next_hop.begin_anew().iter().map(|to| to.as_str().into()));
+                destinations.extend(next_hop.reset_backoff().iter().map(|to| to.as_str().into()));
                 for destination in destinations {
-                    self.notices.free(&destination);
+                    self.notices.end_backoff(&destination);
                 }
                 self.notices.retry(items);
             }
@@ -97,22 +100,22 @@ impl Changes {
     /// A person wants a destination's mail tried now. Gives what is left of a pause that its host asked for, which stays.
     pub(crate) fn try_now(&self, destination: &str) -> Option<Pause> {
         // What waits since the domain was declared may go elsewhere than what comes now, and what one tenant sent elsewhere than another's.
-        let ways = [0, u64::MAX].map(|at| self.configured.via(destination, at, "", None));
-        let site = self.sites.doubt(destination).map(RouteKey::Site);
-        let ways: Vec<RouteKey> = ways.into_iter().chain(site).collect();
+        let routes = [0, u64::MAX].map(|at| self.configured.route_for(destination, at, "", None));
+        let site = self.sites.invalidate(destination).map(RouteKey::Site);
+        let routes: Vec<RouteKey> = routes.into_iter().chain(site).collect();
         let inbox = self.configured.inbox_route();
-        let is_way = |via: &RouteKey| {
-            ways.contains(via)
+        let is_candidate = |via: &RouteKey| {
+            routes.contains(via)
                 || matches!(via, RouteKey::SmartHosts(_))
                 || inbox.as_ref() == Some(via)
         };
-        let next_hops = self.next_hops.chosen(is_way);
+        let next_hops = self.next_hops.matching(is_candidate);
         let left = next_hops.iter().filter_map(|next_hop| {
             let via = &next_hop.via;
             via.credentials().for_each(|one| self.logins.try_now(one));
             let left = next_hop.try_now(now());
-            left.filter(|_| ways.contains(via))
+            left.filter(|_| routes.contains(via))
         });
-        left.max_by_key(|pause| pause.time)
+        left.max_by_key(|pause| pause.duration)
     }
 }

@@ -5,63 +5,66 @@
 
 use std::sync::Arc;
 
-use mime::{Look, Plan, Survey, Takes};
+use mime::{Analyzer, ContentScan, ConversionPlan, NextHopSupport};
 use proto::QueueClient;
 use smtp::client::Transaction;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::body::Body;
 
 /// How a message is written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum MessageForm {
     /// As it came.
     #[default]
     Whole,
     /// By a plan.
-    Converted(Arc<Plan>, Written),
+    Converted(Arc<ConversionPlan>, ConversionStats),
 }
 
 /// What a conversion gives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Written {
-    pub(crate) octets: u64,
+pub(crate) struct ConversionStats {
+    pub(crate) bytes: u64,
     /// Some are still above 127: they belong to what somebody signed or encrypted, or to an address that is not ASCII.
     pub(crate) eight_bit: bool,
 }
 
-impl Form {
+impl MessageForm {
     /// For a message that goes unsigned to a next hop that takes so much.
     ///
     /// # Errors
     /// The body cannot be read now, for people.
-    pub(crate) async fn for_one(
+    pub(crate) async fn for_next_hop(
         queue: &QueueClient,
-        work: &Work,
-        takes: Takes,
-    ) -> Result<Form, String> {
+        work: &DeliveryItem,
+        takes: NextHopSupport,
+    ) -> Result<MessageForm, String> {
         let takes_all = takes.eight_bit && takes.utf8_header;
         // The queue does not know whether a body has long lines, so one that was too large for the handout is read for a plan.
         let inline = &work.handout.body;
         if !inline.is_empty() {
-            let mut look = Look::default();
+            let mut look = ContentScan::default();
             look.push(inline);
-            if look.is_taken(takes_all && mime::has_utf8_header(inline)) {
-                return Ok(Form::Whole);
+            if look.is_acceptable(takes_all && mime::has_utf8_header(inline)) {
+                return Ok(MessageForm::Whole);
             }
         }
-        let Some(plan) = run_survey(queue, work, Survey::for_next_hop(takes)).await? else {
-            return Ok(Form::Whole);
+        let Some(plan) = run_survey(queue, work, Analyzer::for_next_hop(takes)).await? else {
+            return Ok(MessageForm::Whole);
         };
-        let mut body = Body::new(work, &Form::Converted(plan, Written::default()));
+        let mut body = Body::new(
+            work,
+            &MessageForm::Converted(plan, ConversionStats::default()),
+        );
         while !body.next(queue, work).await?.1 {}
         Ok(body.form())
     }
 
     /// Brings what is said of the message into line with what is sent.
-    pub(crate) fn declare(&self, transaction: &mut Transaction) {
-        if let Form::Converted(_, written) = self {
-            transaction.size = written.octets;
+    pub(crate) fn update_transaction(&self, transaction: &mut Transaction) {
+        if let MessageForm::Converted(_, written) = self {
+            transaction.size = written.bytes;
             transaction.envelope.eight_bit = written.eight_bit;
             transaction.envelope.smtputf8 &= written.eight_bit;
         }
@@ -74,18 +77,18 @@ impl Form {
 /// The body cannot be read now, for people.
 pub(crate) async fn plan(
     queue: &QueueClient,
-    work: &Work,
-    takes: Takes,
-) -> Result<Option<Arc<Plan>>, String> {
-    run_survey(queue, work, Survey::new(takes)).await
+    work: &DeliveryItem,
+    takes: NextHopSupport,
+) -> Result<Option<Arc<ConversionPlan>>, String> {
+    run_survey(queue, work, Analyzer::new(takes)).await
 }
 
 async fn run_survey(
     queue: &QueueClient,
-    work: &Work,
-    mut survey: Survey,
-) -> Result<Option<Arc<Plan>>, String> {
-    let mut body = Body::new(work, &Form::Whole);
+    work: &DeliveryItem,
+    mut survey: Analyzer,
+) -> Result<Option<Arc<ConversionPlan>>, String> {
+    let mut body = Body::new(work, &MessageForm::Whole);
     let mut last = false;
     while !last {
         let bytes;

@@ -10,16 +10,16 @@ use crate::mutex::lock;
 /// Hosts in each of the two lists, at about 50 octets each. A full list is emptied and learned again.
 const HOSTS_MAX: usize = 100_000;
 /// How long a host with which BDAT failed gets DATA. Each new try may delay a message.
-const NO_CHUNKING_FOR: Duration = Duration::from_secs(24 * 3600);
+const BDAT_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Default)]
-pub(crate) struct Habits {
+pub(crate) struct HostCapabilityCache {
     with_tls: Mutex<HashSet<SocketAddr>>,
     /// Until when.
     without_chunking: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
-impl Habits {
+impl HostCapabilityCache {
     pub(crate) fn note_tls(&self, host: SocketAddr) {
         let mut hosts = lock(&self.with_tls);
         if hosts.len() >= HOSTS_MAX {
@@ -37,7 +37,7 @@ impl Habits {
         if hosts.len() >= HOSTS_MAX {
             hosts.clear();
         }
-        hosts.insert(host, now + NO_CHUNKING_FOR);
+        hosts.insert(host, now + BDAT_RETRY_DELAY);
     }
 
     pub(crate) fn may_chunk(&self, host: SocketAddr, now: Instant) -> bool {

@@ -20,7 +20,7 @@ mod tests;
 
 /// Bytes in which the header block must end: what the edge lets in, and the relay's own fields.
 /// A message without such a block stays as it is.
-const HEADER_SEARCHED: usize = 2 * HEADER_BYTES_MAX;
+const HEADER_SEARCH_BYTES: usize = 2 * HEADER_BYTES_MAX;
 
 const SIGNATURE: &str = "DKIM-Signature";
 
@@ -34,7 +34,7 @@ pub(crate) struct HeaderEdit {
 }
 
 impl HeaderEdit {
-    pub(crate) fn of(hop: &Hop) -> HeaderEdit {
+    pub(crate) fn for_hop(hop: &Hop) -> HeaderEdit {
         HeaderEdit {
             sender: hop.sender.clone(),
             single_signature: hop.single_signature,
@@ -64,37 +64,37 @@ impl HeaderEdit {
 pub(crate) struct Editor {
     edit: HeaderEdit,
     /// What came of the header; `None`: it is written.
-    gathered: Option<BytesMut>,
+    buffer: Option<BytesMut>,
 }
 
 impl Editor {
     pub(crate) fn new(edit: HeaderEdit) -> Editor {
         Editor {
-            gathered: edit.is_needed().then(BytesMut::new),
+            buffer: edit.is_needed().then(BytesMut::new),
             edit,
         }
     }
 
     /// Further pieces pass unchanged.
     pub(crate) fn is_done(&self) -> bool {
-        self.gathered.is_none()
+        self.buffer.is_none()
     }
 
     /// Gives what is sent in the place of the next piece.
     pub(crate) fn push(&mut self, piece: Bytes, last: bool) -> Bytes {
-        let Some(mut gathered) = self.gathered.take() else {
+        let Some(mut buffer) = self.buffer.take() else {
             return piece;
         };
-        gathered.extend_from_slice(&piece);
-        let Some(end) = memchr::memmem::find(&gathered, b"\r\n\r\n") else {
-            if !last && gathered.len() <= HEADER_SEARCHED {
-                self.gathered = Some(gathered);
+        buffer.extend_from_slice(&piece);
+        let Some(end) = memchr::memmem::find(&buffer, b"\r\n\r\n") else {
+            if !last && buffer.len() <= HEADER_SEARCH_BYTES {
+                self.buffer = Some(buffer);
                 return Bytes::new();
             }
-            return gathered.freeze();
+            return buffer.freeze();
         };
-        let body = gathered.split_off(end + 2);
-        let mut written = self.edit.apply(&gathered);
+        let body = buffer.split_off(end + 2);
+        let mut written = self.edit.apply(&buffer);
         written.extend_from_slice(&body);
         written.into()
     }
@@ -102,8 +102,8 @@ impl Editor {
 
 /// The fields that replace From; `None` if the message is from `address` alone already.
 fn new_from(fields: &[&[u8]], address: &str) -> Option<Vec<u8>> {
-    let count = |name: &str| fields.iter().filter(|field| is(field, name)).count();
-    let from = fields.iter().find(|field| is(field, "From"));
+    let count = |name: &str| fields.iter().filter(|field| has_name(field, name)).count();
+    let from = fields.iter().find(|field| has_name(field, "From"));
     let authors = from.map_or_else(Vec::new, |from| authors::parse(value(from)));
     let is_account = matches!(&authors[..], [only] if only.has_address(address));
     if is_account && count("From") == 1 && count("Sender") == 0 {
@@ -125,9 +125,9 @@ fn replace_author(fields: &[&[u8]], from: &[u8]) -> Vec<u8> {
     let mut from = Some(from);
     let mut written = Vec::new();
     for field in fields {
-        if is(field, "From") {
+        if has_name(field, "From") {
             written.extend_from_slice(from.take().unwrap_or_default());
-        } else if !is(field, "Sender") && !is(field, SIGNATURE) {
+        } else if !has_name(field, "Sender") && !has_name(field, SIGNATURE) {
             written.extend_from_slice(field);
         }
     }
@@ -138,17 +138,17 @@ fn replace_author(fields: &[&[u8]], from: &[u8]) -> Vec<u8> {
 /// Keeps the signature that helps most with DMARC: of the author's domain, and then RSA, which
 /// every receiver verifies.
 fn keep_one_signature(fields: &mut Vec<&[u8]>) {
-    let from = fields.iter().find(|field| is(field, "From"));
+    let from = fields.iter().find(|field| has_name(field, "From"));
     let domain = from.and_then(|from| author::domains(value(from)).into_iter().flatten().next());
     let domain = format!(".{}", domain.unwrap_or_default());
     let rank = |field: &[u8]| {
         let is_aligned = domain.ends_with(&format!(".{}", tag(field, "d")));
         (!is_aligned, tag(field, "a") != "rsa-sha256")
     };
-    let signatures = (0..fields.len()).filter(|n| is(fields[*n], SIGNATURE));
+    let signatures = (0..fields.len()).filter(|n| has_name(fields[*n], SIGNATURE));
     let best = signatures.min_by_key(|n| rank(fields[*n]));
     let mut positions = 0..;
-    fields.retain(|field| positions.next() == best || !is(field, SIGNATURE));
+    fields.retain(|field| positions.next() == best || !has_name(field, SIGNATURE));
 }
 
 /// The value of a signature's tag in lower case; empty if there is none.
@@ -165,7 +165,7 @@ fn fields(block: &[u8]) -> Vec<&[u8]> {
     block.chunk_by(continues).collect()
 }
 
-fn is(field: &[u8], name: &str) -> bool {
+fn has_name(field: &[u8], name: &str) -> bool {
     field_name(field).is_some_and(|found| found.eq_ignore_ascii_case(name.as_bytes()))
 }
 

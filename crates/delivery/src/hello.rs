@@ -11,10 +11,10 @@ use smtp::client::Config;
 use tokio::net::TcpStream;
 
 /// Stands for the address of a connection that is not there yet.
-const ITS_ADDRESS: Host = Host::Literal(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+const LOCAL_ADDRESS_PLACEHOLDER: Host = Host::Literal(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
 
 /// The log says once what it costs to have no name.
-static SAID: AtomicBool = AtomicBool::new(false);
+static WARNED: AtomicBool = AtomicBool::new(false);
 
 /// What to say by what is declared now.
 pub(crate) fn host(process: &ProcessName, catalog: Option<&Catalog>) -> Host {
@@ -23,19 +23,19 @@ pub(crate) fn host(process: &ProcessName, catalog: Option<&Catalog>) -> Host {
     if let Some(domain) = domain.filter(|_| hostname.qualified) {
         return Host::Domain(domain);
     }
-    if !SAID.swap(true, Ordering::Relaxed) {
+    if !WARNED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             hostname = hostname.name,
             "this relay has no name that other servers know, so EHLO says its address, for which some refuse mail; set --hostname, or \
              hostname of the RelayCluster"
         );
     }
-    ITS_ADDRESS
+    LOCAL_ADDRESS_PLACEHOLDER
 }
 
 /// The settings for a session over this socket.
-pub(crate) fn over(socket: &TcpStream, config: Arc<Config>) -> Arc<Config> {
-    if config.host != ITS_ADDRESS {
+pub(crate) fn with_local_address(socket: &TcpStream, config: Arc<Config>) -> Arc<Config> {
+    if config.host != LOCAL_ADDRESS_PLACEHOLDER {
         return config;
     }
     let own = socket.local_addr();
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_relay_without_a_name_says_the_address_of_the_connection() {
+    async fn unqualified_hostname_uses_address_literal() {
         for (listen, literal) in [("127.0.0.1:0", "[127.0.0.1]"), ("[::1]:0", "[IPv6:::1]")] {
             // A machine may have no IPv6.
             let Ok(listener) = tokio::net::TcpListener::bind(listen).await else {
@@ -59,13 +59,15 @@ mod tests {
             };
             let address = listener.local_addr().unwrap();
             let socket = TcpStream::connect(address).await.unwrap();
-            let said = |name: &str| {
-                let config = Config::new(host(&ProcessName::of(name), None));
-                over(&socket, Arc::new(config)).host.to_string()
+            let ehlo_for = |name: &str| {
+                let config = Config::new(host(&ProcessName::explicit(name), None));
+                with_local_address(&socket, Arc::new(config))
+                    .host
+                    .to_string()
             };
-            assert_eq!(said("relay-7f9c4-x2k"), literal);
-            assert_eq!(said("localhost"), literal);
-            assert_eq!(said("mail.example.org"), "mail.example.org");
+            assert_eq!(ehlo_for("relay-7f9c4-x2k"), literal);
+            assert_eq!(ehlo_for("localhost"), literal);
+            assert_eq!(ehlo_for("mail.example.org"), "mail.example.org");
         }
     }
 }

@@ -9,36 +9,36 @@ use proto::{QueueClient, v1};
 use resource::{Catalog, Target};
 use suppression::Checker;
 
-use crate::attempt::Work;
-use crate::configured::Configured;
-use crate::declared::Declared;
+use crate::attempt::DeliveryItem;
+use crate::configured::LiveConfig;
+use crate::declared::KnownInboundDomains;
 use crate::dispatch::Dispatcher;
 use crate::lifecycle::Lifecycle;
 use crate::outcomes::Outcomes;
 use crate::parking::Parking;
-use crate::reach::{self, Reached};
+use crate::reach::{self, RestrictedRoute};
 use crate::resolve::RouteKey;
-use crate::returned::{Returned, feedback_address};
+use crate::returned::{FeedbackHandler, feedback_address};
 use crate::suspects::{Suspect, Suspects};
 use crate::{sender, suppress};
 
 /// See the module.
 pub(crate) struct Intake {
-    pub(crate) configured: Arc<Configured>,
+    pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) queue: QueueClient,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) suppressions: Arc<Checker>,
     pub(crate) suspects: Arc<Suspects>,
-    pub(crate) returned: Arc<Returned>,
-    pub(crate) declared: Arc<Declared>,
+    pub(crate) returned: Arc<FeedbackHandler>,
+    pub(crate) declared: Arc<KnownInboundDomains>,
     pub(crate) parking: Arc<Parking>,
     pub(crate) dispatcher: Arc<Dispatcher>,
 }
 
 impl Intake {
     /// Takes a leased item in. It is in the hand already.
-    pub(crate) fn enqueue(self: &Arc<Self>, work: Work) {
+    pub(crate) fn enqueue(self: &Arc<Self>, work: DeliveryItem) {
         // A panic here must not end the caller, which keeps all leases alive.
         let (item, screen) = (work.item, async { self.screen(work) });
         self.outcomes.catch_panic(item, screen).now_or_never();
@@ -51,7 +51,7 @@ impl Intake {
         });
     }
 
-    fn screen(self: &Arc<Self>, mut work: Work) {
+    fn screen(self: &Arc<Self>, mut work: DeliveryItem) {
         let lookups = suppress::screen(&self.suppressions, &mut work);
         if lookups.is_empty() {
             return self.enqueue_checked(work);
@@ -60,11 +60,11 @@ impl Intake {
         let check = async move {
             // A node that leaves does not wait for the answer: `admit` hands the item back.
             let lookup = suppress::apply(&intake.suppressions, &mut work, lookups);
-            intake.lifecycle.leaving.run_until_cancelled(lookup).await;
+            intake.lifecycle.draining.run_until_cancelled(lookup).await;
             if !work.handout.recipients.is_empty() {
                 intake.enqueue_checked(work);
             } else if intake.outcomes.admit(work.item) {
-                let results = std::mem::take(&mut work.decided);
+                let results = std::mem::take(&mut work.final_results);
                 intake.outcomes.finish(work, results, None);
             }
         };
@@ -72,7 +72,7 @@ impl Intake {
     }
 
     /// Routes an item whose open recipients are not suppressed.
-    fn enqueue_checked(self: &Arc<Self>, work: Work) {
+    fn enqueue_checked(self: &Arc<Self>, work: DeliveryItem) {
         if !self.outcomes.admit(work.item) {
             return;
         }
@@ -80,15 +80,17 @@ impl Intake {
             return;
         };
         let catalog = self.configured.catalog.borrow().clone();
-        self.declared.see(&work, catalog.as_deref());
-        let reached = catalog.map(|catalog| reach::within(&catalog, &mut work));
+        self.declared.observe(&work, catalog.as_deref());
+        let reached = catalog.map(|catalog| reach::apply_restrictions(&catalog, &mut work));
         let destination = match reached {
-            Some(Reached::Nobody(results)) => return self.outcomes.finish(work, results, None),
-            Some(Reached::Inbox(inbox)) => return self.enqueue_caught(work, inbox),
-            Some(Reached::Elsewhere(domain)) => domain,
-            Some(Reached::Destination) | None => work.destination().to_owned(),
+            Some(RestrictedRoute::Nobody(results)) => {
+                return self.outcomes.finish(work, results, None);
+            }
+            Some(RestrictedRoute::Inbox(inbox)) => return self.enqueue_caught(work, inbox),
+            Some(RestrictedRoute::Redirected(domain)) => domain,
+            Some(RestrictedRoute::Destination) | None => work.destination().to_owned(),
         };
-        if !self.configured.routes_by_sender() || !sender::is_known(&work) {
+        if !self.configured.routes_by_sender() || !sender::is_trusted(&work) {
             return self.enqueue_from(work, &destination, None);
         }
         // The header is in hand, or has to be fetched: the others do not wait for that.
@@ -109,28 +111,30 @@ impl Intake {
     }
 
     /// `domain`: whose mail it is, if anybody's.
-    fn enqueue_from(&self, work: Work, to: &str, domain: Option<&str>) {
+    fn enqueue_from(&self, work: DeliveryItem, to: &str, domain: Option<&str>) {
         if !self.outcomes.admit(work.item) {
             return;
         }
         let arrived_ms = work.arrived_ms();
-        let via = self.configured.via(to, arrived_ms, work.tenant(), domain);
-        if let Some(work) = self.parking.unless_paused(work) {
+        let via = self
+            .configured
+            .route_for(to, arrived_ms, work.tenant(), domain);
+        if let Some(work) = self.parking.park_if_paused(work) {
             self.dispatcher.route(work, via);
         }
     }
 
-    fn enqueue_caught(&self, work: Work, inbox: Target) {
+    fn enqueue_caught(&self, work: DeliveryItem, inbox: Target) {
         if !self.outcomes.admit(work.item) {
             return;
         }
-        if let Some(work) = self.parking.unless_paused(work) {
+        if let Some(work) = self.parking.park_if_paused(work) {
             self.dispatcher.route(work, RouteKey::Fixed(vec![inbox]));
         }
     }
 
     /// Takes over an item to a feedback address, and gives any other item back.
-    fn divert_returned(self: &Arc<Self>, work: Work) -> Option<Work> {
+    fn divert_returned(self: &Arc<Self>, work: DeliveryItem) -> Option<DeliveryItem> {
         let catalog = self.configured.catalog.borrow().clone();
         let address = catalog
             .as_ref()
@@ -147,7 +151,7 @@ impl Intake {
                     intake.forward_returned(&catalog, work, &sender)
                 }
                 Ok(Disposition::Consume(text)) => {
-                    let results = work.all(&v1::RecipientResult {
+                    let results = work.results_for_all(&v1::RecipientResult {
                         verdict: v1::Verdict::Delivered.into(),
                         enhanced: "2.0.0".into(),
                         text: text.into(),
@@ -164,16 +168,18 @@ impl Intake {
     }
 
     /// The item keeps its destination, by which the queue paces it, and goes to the next hop of the sender's domain.
-    fn forward_returned(&self, catalog: &Catalog, mut work: Work, sender: &Mailbox) {
+    fn forward_returned(&self, catalog: &Catalog, mut work: DeliveryItem, sender: &Mailbox) {
         for recipient in &mut work.handout.recipients {
             recipient.address = sender.to_string();
             recipient.dsn = None;
         }
-        match reach::within(catalog, &mut work) {
-            Reached::Nobody(results) => self.outcomes.finish(work, results, None),
-            Reached::Inbox(inbox) => self.enqueue_caught(work, inbox),
-            Reached::Elsewhere(domain) => self.enqueue_from(work, &domain, None),
-            Reached::Destination => self.enqueue_from(work, sender.destination().as_str(), None),
+        match reach::apply_restrictions(catalog, &mut work) {
+            RestrictedRoute::Nobody(results) => self.outcomes.finish(work, results, None),
+            RestrictedRoute::Inbox(inbox) => self.enqueue_caught(work, inbox),
+            RestrictedRoute::Redirected(domain) => self.enqueue_from(work, &domain, None),
+            RestrictedRoute::Destination => {
+                self.enqueue_from(work, sender.destination().as_str(), None)
+            }
         }
     }
 }

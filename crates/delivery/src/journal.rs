@@ -27,18 +27,18 @@ use lease::ItemId;
 /// The first octets of a journal: its name and version.
 const MAGIC: &[u8; 16] = b"postroad-sent\x00\x00\x01";
 /// Length and CRC32C of the payload, little endian.
-const HEADER: usize = 8;
+const RECORD_HEADER_BYTES: usize = 8;
 /// A record's payload: one item's results with 100 recipients of 512 octets of text each fit in a tenth of it.
 const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// A file below this is not worth rewriting.
 const COMPACT_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// The file is rewritten when less than one in this many octets is still needed.
-const COMPACT_SHARE: u64 = 4;
-/// `settled` records wait in memory up to here for the next write: losing one only settles an item twice.
+const COMPACT_RATIO: u64 = 4;
+/// `remove_item` records wait in memory up to here for the next write: losing one only settles an item twice.
 const PENDING_BYTES_MAX: usize = 16 * 1024;
 
 const SENT_DOT: u8 = 1;
-const GOT: u8 = 2;
+const RESULTS: u8 = 2;
 const SETTLED: u8 = 3;
 
 /// Why the journal cannot be used.
@@ -51,7 +51,7 @@ pub enum Error {
     #[error(
         "{0} is not a journal that this version can read; use the version that wrote it, or move the file away once its mail is settled"
     )]
-    Foreign(PathBuf),
+    UnknownFormat(PathBuf),
     /// The disk refused.
     #[error("the journal {path}: {error}; check the disk of the data directory")]
     Io {
@@ -66,14 +66,14 @@ pub enum Error {
 #[derive(Debug, Default, PartialEq)]
 pub struct Replay {
     /// Results that came back and may not have reached the queue: settle them first.
-    pub got: Vec<v1::SettleRequest>,
+    pub results: Vec<v1::SettleRequest>,
     /// Items whose final dot went out (or was about to) and whose reply is unknown: the results to settle when the
     /// queue still holds them for us, each an ambiguous deferral.
     pub past_dot: Vec<v1::SettleRequest>,
 }
 
 /// Where a journal's octets are kept: a directory, or memory in the simulation.
-pub trait Medium {
+pub trait JournalStorage {
     /// The journal's path, for errors.
     fn path(&self) -> PathBuf;
 
@@ -97,7 +97,7 @@ pub trait Medium {
     ///
     /// # Errors
     /// The disk refused.
-    fn sync_name(&mut self) -> io::Result<()>;
+    fn sync_rename(&mut self) -> io::Result<()>;
 }
 
 /// A journal's directory.
@@ -154,11 +154,11 @@ impl Journal {
     }
 }
 
-impl<M: Medium> Journal<M> {
+impl<M: JournalStorage> Journal<M> {
     /// Reads what an earlier process left, which is `bytes`, and begins anew without what is settled.
     ///
     /// # Errors
-    /// [`Error::Foreign`] and [`Error::Io`].
+    /// [`Error::UnknownFormat`] and [`Error::Io`].
     pub fn read(mut medium: M, mut bytes: Vec<u8>) -> Result<(Journal<M>, Replay), Error> {
         let path = medium.path();
         if !bytes.is_empty() && bytes.iter().all(|octet| *octet == 0) {
@@ -171,16 +171,16 @@ impl<M: Medium> Journal<M> {
             bytes.clear();
         }
         if !MAGIC.starts_with(&bytes[..bytes.len().min(MAGIC.len())]) {
-            return Err(Error::Foreign(path));
+            return Err(Error::UnknownFormat(path));
         }
         let live = read(bytes.get(MAGIC.len()..).unwrap_or_default());
         let replay = replay_of(&live);
         // Started from a fresh file: the torn tail goes, and so does everything settled.
-        let whole = whole(&live);
+        let whole = encoded_file(&live);
         let failed = |error| Error::Io { path, error };
         medium
             .replace(&whole)
-            .and_then(|()| medium.sync_name())
+            .and_then(|()| medium.sync_rename())
             .map_err(failed)?;
         let length = whole.len() as u64;
         let journal = Journal {
@@ -203,17 +203,17 @@ impl<M: Medium> Journal<M> {
     ///
     /// # Errors
     /// [`Error::Io`]: the dot must then not be sent.
-    pub fn sent_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Error> {
+    pub fn record_final_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Error> {
         self.put(SENT_DOT, if_lost)
     }
 
     /// The journal says that the item's final dot may have gone out.
-    pub fn knows(&self, item: ItemId) -> bool {
+    pub fn contains_item(&self, item: ItemId) -> bool {
         self.live.contains_key(&item)
     }
 
     /// What a restart would settle of an item: its results, or what holds while the reply to its final dot is not known.
-    pub fn kept(&self, item: ItemId) -> Option<v1::SettleRequest> {
+    pub fn stored_results(&self, item: ItemId) -> Option<v1::SettleRequest> {
         let (payload, _) = unframe(self.live.get(&item)?)?;
         v1::SettleRequest::decode(payload.get(1..)?).ok()
     }
@@ -222,15 +222,15 @@ impl<M: Medium> Journal<M> {
     ///
     /// # Errors
     /// [`Error::Io`]: the results still go to the queue; only their safety from this process's death is gone.
-    pub fn got(&mut self, results: &v1::SettleRequest) -> Result<(), Error> {
-        self.put(GOT, results)
+    pub fn record_results(&mut self, results: &v1::SettleRequest) -> Result<(), Error> {
+        self.put(RESULTS, results)
     }
 
     /// Notes that the queue has the results of an item.
     ///
     /// # Errors
     /// [`Error::Io`]: after a restart the item is settled once more, which the queue answers with `AlreadyTerminal`.
-    pub fn settled(&mut self, item: ItemId) -> Result<(), Error> {
+    pub fn remove_item(&mut self, item: ItemId) -> Result<(), Error> {
         let Some(old) = self.live.remove(&item) else {
             return Ok(());
         };
@@ -240,15 +240,15 @@ impl<M: Medium> Journal<M> {
         payload[1..17].copy_from_slice(&item.message.to_bytes());
         payload[17..].copy_from_slice(&item.number.to_le_bytes());
         frame(&payload, &mut self.pending);
-        if self.length > COMPACT_BYTES_MIN && self.live_bytes * COMPACT_SHARE < self.length {
-            let whole = whole(&self.live);
+        if self.length > COMPACT_BYTES_MIN && self.live_bytes * COMPACT_RATIO < self.length {
+            let whole = encoded_file(&self.live);
             let replaced = self.medium.replace(&whole);
-            replaced.map_err(|error| self.failed(error))?;
+            replaced.map_err(|error| self.io_error(error))?;
             // First this: whatever becomes of the name, the next record goes to the file that has it.
             self.length = whole.len() as u64;
             self.pending.clear();
-            let synced = self.medium.sync_name();
-            synced.map_err(|error| self.failed(error))?;
+            let synced = self.medium.sync_rename();
+            synced.map_err(|error| self.io_error(error))?;
         } else if self.pending.len() > PENDING_BYTES_MAX {
             self.flush()?;
         }
@@ -278,14 +278,14 @@ impl<M: Medium> Journal<M> {
             // A torn record must not stand before good ones: cut back to the last whole one.
             self.pending.clear();
             self.medium.truncate(self.length);
-            return Err(self.failed(error));
+            return Err(self.io_error(error));
         }
         self.length += self.pending.len() as u64;
         self.pending.clear();
         Ok(())
     }
 
-    fn failed(&self, error: io::Error) -> Error {
+    fn io_error(&self, error: io::Error) -> Error {
         Error::Io {
             path: self.medium.path(),
             error,
@@ -303,12 +303,12 @@ fn frame(payload: &[u8], out: &mut Vec<u8>) {
 /// Takes the first record off `bytes`: its payload and the rest. `None` at the end and at a damaged record.
 fn unframe(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let length = u32::from_le_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
-    let crc = u32::from_le_bytes(bytes.get(4..HEADER)?.try_into().ok()?);
+    let crc = u32::from_le_bytes(bytes.get(4..RECORD_HEADER_BYTES)?.try_into().ok()?);
     if length == 0 || length > RECORD_BYTES_MAX {
         return None;
     }
-    let payload = bytes.get(HEADER..HEADER + length)?;
-    (crc32c::crc32c(payload) == crc).then(|| (payload, &bytes[HEADER + length..]))
+    let payload = bytes.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + length)?;
+    (crc32c::crc32c(payload) == crc).then(|| (payload, &bytes[RECORD_HEADER_BYTES + length..]))
 }
 
 /// The last record of each unsettled item.
@@ -355,7 +355,7 @@ fn replay_of(live: &BTreeMap<ItemId, Vec<u8>>) -> Replay {
             continue;
         };
         match *kind {
-            GOT => replay.got.push(request),
+            RESULTS => replay.results.push(request),
             _ => replay.past_dot.push(request),
         }
     }
@@ -363,7 +363,7 @@ fn replay_of(live: &BTreeMap<ItemId, Vec<u8>>) -> Replay {
 }
 
 /// A journal of the live records.
-fn whole(live: &BTreeMap<ItemId, Vec<u8>>) -> Vec<u8> {
+fn encoded_file(live: &BTreeMap<ItemId, Vec<u8>>) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     for record in live.values() {
         bytes.extend_from_slice(record);
@@ -371,7 +371,7 @@ fn whole(live: &BTreeMap<ItemId, Vec<u8>>) -> Vec<u8> {
     bytes
 }
 
-impl Medium for Directory {
+impl JournalStorage for Directory {
     fn path(&self) -> PathBuf {
         self.path.join("journal")
     }
@@ -395,7 +395,7 @@ impl Medium for Directory {
         Ok(())
     }
 
-    fn sync_name(&mut self) -> io::Result<()> {
+    fn sync_rename(&mut self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
     }
 }

@@ -13,11 +13,11 @@ use proto::{QueueClient, TopologyView, v1};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::dispatch::Dispatcher;
 use crate::dkim::Signatures;
-use crate::follow::Changes;
+use crate::follow::ChangeWatcher;
 use crate::housekeeping::Housekeeping;
 use crate::intake::Intake;
 use crate::limits::Limits;
@@ -32,14 +32,14 @@ const BATCHES_WAITING_MAX: usize = 8;
 const TICK: Duration = Duration::from_millis(250);
 /// Of a stream's places for requests, one part in so many is for what is said of destinations; the rest is kept for what
 /// keeps lease sessions alive.
-const HINTS_PART: usize = 4;
+const HINT_CAPACITY_DIVISOR: usize = 4;
 /// Items that one request lets go: as many as a leader takes in one entry.
-const RETRIES_AT_ONCE: usize = 1_000;
+const RETRY_BATCH_SIZE: usize = 1_000;
 /// Between two tries to reach a queue node.
 const RECONNECT_AFTER: Duration = Duration::from_millis(300);
 
 /// What comes from the streams.
-enum Heard {
+enum StreamEvent {
     Up(String, mpsc::Sender<v1::LeaseRequest>, Box<LeaseStream>),
     Events(String, u64, Vec<v1::LeaseEvent>),
     Down(String, u64),
@@ -47,7 +47,7 @@ enum Heard {
 
 struct Link {
     serial: u64,
-    ask: mpsc::Sender<v1::LeaseRequest>,
+    requests: mpsc::Sender<v1::LeaseRequest>,
     reader: CancellationToken,
     /// The items that were last reported on this stream as waiting for a limit.
     limited: v1::LimitedItems,
@@ -55,9 +55,9 @@ struct Link {
 
 impl Link {
     fn room_for_hints(&self) -> usize {
-        let places = self.ask.max_capacity();
-        let kept = places - places / HINTS_PART;
-        self.ask.capacity().saturating_sub(kept)
+        let places = self.requests.max_capacity();
+        let kept = places - places / HINT_CAPACITY_DIVISOR;
+        self.requests.capacity().saturating_sub(kept)
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Parts {
     pub(crate) signatures: Arc<Signatures>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) dispatcher: Arc<Dispatcher>,
-    pub(crate) changes: Arc<Changes>,
+    pub(crate) changes: Arc<ChangeWatcher>,
     pub(crate) housekeeping: Housekeeping,
 }
 
@@ -81,22 +81,22 @@ struct Driver {
     hello: v1::LeaseHello,
     links: HashMap<String, Link>,
     connecting: HashSet<String>,
-    wanted: Vec<String>,
-    heard: mpsc::Sender<Heard>,
+    leader_addresses: Vec<String>,
+    stream_events: mpsc::Sender<StreamEvent>,
     /// Ends the streams' tasks with the driver.
-    over: CancellationToken,
+    shutdown: CancellationToken,
 }
 
-/// Runs until `over`.
+/// Runs until `shutdown`.
 pub(crate) async fn run(
     parts: Parts,
     leases: Leases,
     hello: v1::LeaseHello,
     mut notices: mpsc::UnboundedReceiver<LeaseNotice>,
     ready: watch::Sender<bool>,
-    over: CancellationToken,
+    shutdown: CancellationToken,
 ) {
-    let (heard, mut hearing) = mpsc::channel(BATCHES_WAITING_MAX);
+    let (stream_events, mut stream_event_rx) = mpsc::channel(BATCHES_WAITING_MAX);
     let mut topology = parts.queue.topology();
     let (links, connecting) = (HashMap::new(), HashSet::new());
     let mut driver = Driver {
@@ -105,9 +105,9 @@ pub(crate) async fn run(
         hello,
         links,
         connecting,
-        wanted: Vec::new(),
-        heard,
-        over: over.clone(),
+        leader_addresses: Vec::new(),
+        stream_events,
+        shutdown: shutdown.clone(),
     };
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -116,14 +116,14 @@ pub(crate) async fn run(
     loop {
         let mut out = Vec::new();
         tokio::select! {
-            () = over.cancelled() => return,
+            () = shutdown.cancelled() => return,
             () = driver.parts.leaving.cancelled(), if !driver.leases.is_leaving() => driver.leases.leave(),
             Ok(()) = topology.changed() => {
                 let view = topology.borrow_and_update().clone();
                 driver.topology(&view);
             }
-            Some(heard) = hearing.recv() => driver.hear(heard, &mut out),
-            Some(notice) = notices.recv() => driver.listen(notice),
+            Some(stream_events) = stream_event_rx.recv() => driver.handle_stream_event(stream_events, &mut out),
+            Some(notice) = notices.recv() => driver.handle_notice(notice),
             () = driver.parts.outcomes.credit.notified() => {}
             _ = tick.tick() => {
                 driver.parts.housekeeping.tick(now());
@@ -136,8 +136,8 @@ pub(crate) async fn run(
             .tick(&mut driver.parts.outcomes.leased(), now(), &mut out);
         let nodes = driver.leases.delivery_nodes();
         driver.parts.limits.set_nodes(nodes);
-        driver.carry_out(out);
-        driver.hint();
+        driver.apply_effects(out);
+        driver.send_hints();
         let is_ready = driver.leases.ready();
         ready.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
     }
@@ -151,58 +151,58 @@ impl Driver {
             .store(view.shards().max(1), Ordering::Relaxed);
         let leader = |shard| (shard, view.known_leader(shard).map(str::to_string));
         let leaders: Vec<_> = (0..view.shards()).map(leader).collect();
-        self.wanted = self.leases.topology(&leaders, view.nodes().len());
+        self.leader_addresses = self.leases.topology(&leaders, view.nodes().len());
         self.connect();
     }
 
     /// Opens the streams that are wanted and not there.
     fn connect(&mut self) {
-        for address in &self.wanted {
+        for address in &self.leader_addresses {
             if self.links.contains_key(address) || !self.connecting.insert(address.clone()) {
                 continue;
             }
-            let (queue, heard, address) = (
+            let (queue, stream_events, address) = (
                 self.parts.queue.clone(),
-                self.heard.clone(),
+                self.stream_events.clone(),
                 address.clone(),
             );
-            let (hello, over) = (self.hello.clone(), self.over.clone());
-            tokio::spawn(over.run_until_cancelled_owned(async move {
+            let (hello, shutdown) = (self.hello.clone(), self.shutdown.clone());
+            tokio::spawn(shutdown.run_until_cancelled_owned(async move {
                 let up = match queue.lease(&address, hello).await {
-                    Ok((ask, stream)) => Heard::Up(address, ask, Box::new(stream)),
+                    Ok((ask, stream)) => StreamEvent::Up(address, ask, Box::new(stream)),
                     Err(status) => {
                         tracing::debug!(address, error = %status, "no Lease stream");
                         tokio::time::sleep(RECONNECT_AFTER).await;
                         // Serial 0 is no stream's: only the trying is over.
-                        Heard::Down(address, 0)
+                        StreamEvent::Down(address, 0)
                     }
                 };
-                let _ = heard.send(up).await;
+                let _ = stream_events.send(up).await;
             }));
         }
     }
 
-    fn hear(&mut self, heard: Heard, out: &mut Vec<Effect>) {
-        match heard {
-            Heard::Up(address, ask, stream) => {
+    fn handle_stream_event(&mut self, stream_events: StreamEvent, out: &mut Vec<Effect>) {
+        match stream_events {
+            StreamEvent::Up(address, ask, stream) => {
                 self.connecting.remove(&address);
                 let serial = self
                     .leases
                     .link_up(&address, &mut self.parts.outcomes.leased());
-                let reader = self.over.child_token();
-                let read = read(address.clone(), serial, stream, self.heard.clone());
+                let reader = self.shutdown.child_token();
+                let read = read(address.clone(), serial, stream, self.stream_events.clone());
                 tokio::spawn(reader.clone().run_until_cancelled_owned(read));
                 self.links.insert(
                     address,
                     Link {
                         serial,
-                        ask,
+                        requests: ask,
                         reader,
                         limited: v1::LimitedItems::default(),
                     },
                 );
             }
-            Heard::Events(address, serial, events) => {
+            StreamEvent::Events(address, serial, events) => {
                 // What a stream still said before it was given up is old.
                 if self
                     .links
@@ -213,17 +213,18 @@ impl Driver {
                 }
                 let mut leased = self.parts.outcomes.leased();
                 for event in events {
-                    self.leases.event(serial, event, &mut leased, now(), out);
+                    self.leases
+                        .handle_event(serial, event, &mut leased, now(), out);
                 }
             }
-            Heard::Down(address, serial) => {
+            StreamEvent::Down(address, serial) => {
                 self.connecting.remove(&address);
-                self.down(&address, serial);
+                self.close_stream(&address, serial);
             }
         }
     }
 
-    fn down(&mut self, address: &str, serial: u64) {
+    fn close_stream(&mut self, address: &str, serial: u64) {
         self.leases.link_down(address, serial);
         if self
             .links
@@ -235,42 +236,44 @@ impl Driver {
         }
     }
 
-    fn listen(&mut self, notice: LeaseNotice) {
+    fn handle_notice(&mut self, notice: LeaseNotice) {
         match notice {
-            LeaseNotice::Window(destination, items) => self.leases.window(&destination, items),
+            LeaseNotice::Window(destination, items) => self.leases.set_window(&destination, items),
             LeaseNotice::Busy(destination, pause) => self.leases.busy(&destination, pause, now()),
-            LeaseNotice::Free(destination) => self.leases.free(&destination),
+            LeaseNotice::Free(destination) => self.leases.end_backoff(&destination),
             LeaseNotice::Park(lane, pause) => self.leases.park(lane, pause),
             LeaseNotice::Retry(items) => self.retry(items),
-            LeaseNotice::SettledFirst(shard) => self.leases.settled_first(shard),
+            LeaseNotice::RecoveredResultSettled(shard) => {
+                self.leases.recovered_result_settled(shard)
+            }
         }
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Send(address, what) => self.send(&address, what),
                 Effect::Work(shard, handout) => {
                     if let Some(item) = ItemId::from_wire(handout.item.as_ref()) {
-                        let signature = self.parts.signatures.of(item.message, &handout);
-                        self.parts.intake.enqueue(Work {
+                        let signature = self.parts.signatures.slot_for(item.message, &handout);
+                        self.parts.intake.enqueue(DeliveryItem {
                             item,
                             shard,
                             handout,
-                            decided: Vec::new(),
-                            decided_of: Vec::new(),
+                            final_results: Vec::new(),
+                            final_recipients: Vec::new(),
                             merged: Vec::new(),
                             redirect: None,
                             unlisted: Default::default(),
-                            lost: 0,
+                            lost_connections: 0,
                             null_sender_refused_by: None,
                             signature,
                         });
                     }
                 }
-                Effect::Recalled(request) => self.parts.outcomes.send_results(request),
+                Effect::SettleRecovered(request) => self.parts.outcomes.send_results(request),
                 Effect::TryNow(destinations) => self.try_now(&destinations),
-                Effect::Forgotten(item) => {
+                Effect::Forget(item) => {
                     self.parts.outcomes.leased().drop_item(item);
                     self.parts.outcomes.forget(item);
                 }
@@ -289,7 +292,7 @@ impl Driver {
         for destination in destinations {
             match self.parts.changes.try_now(destination) {
                 Some(left) => self.leases.busy(destination, left, now()),
-                None => self.leases.free(destination),
+                None => self.leases.end_backoff(destination),
             }
         }
     }
@@ -305,7 +308,7 @@ impl Driver {
             let Some(address) = view.known_leader(shard) else {
                 continue;
             };
-            for items in items.chunks(RETRIES_AT_ONCE) {
+            for items in items.chunks(RETRY_BATCH_SIZE) {
                 let items = items.to_vec();
                 let retry = v1::RetryItems { shard, items };
                 self.send(address, v1::lease_request::What::Retry(retry));
@@ -320,7 +323,7 @@ impl Driver {
         for link in self.links.values_mut() {
             if link.limited != limited && link.room_for_hints() > 0 {
                 let what = Some(v1::lease_request::What::Limited(limited.clone()));
-                if link.ask.try_send(v1::LeaseRequest { what }).is_ok() {
+                if link.requests.try_send(v1::LeaseRequest { what }).is_ok() {
                     link.limited = limited.clone();
                 }
             }
@@ -328,14 +331,14 @@ impl Driver {
     }
 
     /// Says of destinations what there is room for; the next tick goes on.
-    fn hint(&mut self) {
+    fn send_hints(&mut self) {
         let links = self.links.iter();
         let rooms: Vec<_> = links
             .map(|(at, link)| (at.clone(), link.room_for_hints()))
             .collect();
         for (address, room) in rooms {
             let hints = self.leases.hints(&address, room, now());
-            self.carry_out(hints);
+            self.apply_effects(hints);
         }
     }
 
@@ -344,7 +347,7 @@ impl Driver {
             return;
         };
         if link
-            .ask
+            .requests
             .try_send(v1::LeaseRequest { what: Some(what) })
             .is_err()
         {
@@ -354,13 +357,18 @@ impl Driver {
                 address,
                 "the Lease stream takes no more requests; it is opened again"
             );
-            self.down(address, serial);
+            self.close_stream(address, serial);
         }
     }
 }
 
 /// Reads a stream to its end.
-async fn read(address: String, serial: u64, stream: Box<LeaseStream>, heard: mpsc::Sender<Heard>) {
+async fn read(
+    address: String,
+    serial: u64,
+    stream: Box<LeaseStream>,
+    stream_events: mpsc::Sender<StreamEvent>,
+) {
     let mut batches = stream.ready_chunks(EVENTS_BATCH);
     while let Some(batch) = batches.next().await {
         let mut events = Vec::with_capacity(batch.len());
@@ -370,13 +378,13 @@ async fn read(address: String, serial: u64, stream: Box<LeaseStream>, heard: mps
                 Err(status) => tracing::debug!(address, error = %status, "the Lease stream broke"),
             }
         }
-        if heard
-            .send(Heard::Events(address.clone(), serial, events))
+        if stream_events
+            .send(StreamEvent::Events(address.clone(), serial, events))
             .await
             .is_err()
         {
             return;
         }
     }
-    let _ = heard.send(Heard::Down(address, serial)).await;
+    let _ = stream_events.send(StreamEvent::Down(address, serial)).await;
 }

@@ -85,10 +85,10 @@ pub use config::{Config, IDLE_DEFAULT, SMTP_PORT};
 pub use credentials::{Credential, Credentials};
 pub use describe::{COUNTERS, describe_metrics, report_unusable_keys};
 pub use dkim::{Algorithm, MissingKey, SigningKey, SigningKeys, watch_keys};
-pub use journal::{Directory, Error as JournalError, Journal, Medium, Replay};
-pub use tls::{CaError, TlsClients, Untrusted};
+pub use journal::{Directory, Error as JournalError, Journal, JournalStorage, Replay};
+pub use tls::{CaError, CertificateRejection, TlsClients};
 
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::dispatch::Dispatcher;
 use crate::dkim::Signatures;
 use crate::lifecycle::Lifecycle;
@@ -98,11 +98,11 @@ use crate::tls::{NextHopTls, Trust};
 use lease::Leases;
 
 /// How long a leaving node waits for the outcome of what it hands back and settles after its drain time.
-const LAST_SETTLES: Duration = Duration::from_secs(3);
+const FINAL_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a leaving node looks whether its hand is empty.
-const LEAVING_POLL: Duration = Duration::from_millis(20);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a starting node waits to hear what is paused. Without a control group it then delivers all the same.
-const PAUSES_AWAITED: Duration = Duration::from_secs(10);
+const INITIAL_PAUSES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Where Linux says which boot this is: the same one proves that an earlier process with our directory is dead.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -149,15 +149,15 @@ pub async fn run(
     let hello = v1::LeaseHello {
         node: config.name.clone(),
         incarnation: bytes::Bytes::copy_from_slice(&incarnation()),
-        boot_id: place(&config.data_dir),
+        boot_id: instance_id(&config.data_dir),
         state_machine: proto::client::STATE_MACHINE,
     };
-    let mut leases = Leases::new(config.keepalive_every, lease::ITEMS_IN_HAND_MAX);
+    let mut leases = Leases::new(config.keepalive_interval, lease::LEASED_ITEMS_MAX);
     let (suspects, crashed_on) = suspects::Suspects::open(&config.data_dir, &hello.boot_id);
     if let Some(message) = crashed_on {
         leases.report_crash(message);
     }
-    let configured = Arc::new(Configured { config, catalog });
+    let configured = Arc::new(LiveConfig { config, catalog });
     let (lifecycle, over) = (Lifecycle::default(), CancellationToken::new());
     let inputs = node::Inputs {
         configured: configured.clone(),
@@ -170,16 +170,16 @@ pub async fn run(
         journal,
         suspects: suspects.clone(),
     };
-    let node::Started {
+    let node::LeaseDriverInputs {
         leasing,
         notices,
-        mut knows_pauses,
+        pauses_received: mut knows_pauses,
     } = node::start(inputs, &over);
     let (outcomes, dispatcher) = (leasing.outcomes.clone(), leasing.dispatcher.clone());
     replayed(&outcomes, &mut leases, replay);
     let leasing = leases::run(leasing, leases, hello, notices, ready.clone(), over.clone());
     tokio::spawn(async move {
-        let _ = tokio::time::timeout(PAUSES_AWAITED, knows_pauses.wait_for(|is| *is)).await;
+        let _ = tokio::time::timeout(INITIAL_PAUSES_TIMEOUT, knows_pauses.wait_for(|is| *is)).await;
         leasing.await;
     });
     tracing::info!(name = configured.config.name, "delivering");
@@ -187,7 +187,7 @@ pub async fn run(
     shutdown.cancelled().await;
     suspects.stop();
     ready.send_replace(false);
-    leave(
+    drain_and_stop(
         configured.settings().drain,
         &lifecycle,
         &dispatcher,
@@ -208,32 +208,32 @@ fn incarnation() -> [u8; 16] {
     let uptime = rustix::time::clock_gettime(clock);
     let seconds = u64::try_from(uptime.tv_sec).unwrap_or_default();
     let nanoseconds = u64::try_from(uptime.tv_nsec).unwrap_or_default();
-    let mut octets: [u8; 16] = rand::random();
-    octets[..8].copy_from_slice(&(seconds * 1_000_000_000 + nanoseconds).to_be_bytes());
-    octets
+    let mut bytes: [u8; 16] = rand::random();
+    bytes[..8].copy_from_slice(&(seconds * 1_000_000_000 + nanoseconds).to_be_bytes());
+    bytes
 }
 
 /// Takes up what an earlier process left in the journal.
 fn replayed(outcomes: &Outcomes, leases: &mut Leases, replay: Replay) {
-    if !(replay.got.is_empty() && replay.past_dot.is_empty()) {
+    if !(replay.results.is_empty() && replay.past_dot.is_empty()) {
         tracing::info!(
-            results = replay.got.len(),
+            results = replay.results.len(),
             unknown = replay.past_dot.len(),
             "the journal holds what an earlier process did not settle"
         );
     }
-    let (got, past_dot) = (replay.got, replay.past_dot);
+    let (got, past_dot) = (replay.results, replay.past_dot);
     let mut leased = outcomes.leased();
-    let first = lease::outcomes::take_up(&mut leased, leases, got, past_dot);
+    let first = lease::outcomes::restore_journal(&mut leased, leases, got, past_dot);
     drop(leased);
     for request in first {
-        outcomes.send_first(request);
+        outcomes.send_recovered(request);
     }
 }
 
 /// Stops taking, finishes what is begun, hands back the rest. What is past its final dot is never handed back: another node
 /// would send it again at once.
-async fn leave(
+async fn drain_and_stop(
     drain: Duration,
     lifecycle: &Lifecycle,
     dispatcher: &Dispatcher,
@@ -244,31 +244,34 @@ async fn leave(
         ?drain,
         "leaving: no new work; what is in a transaction is finished"
     );
-    lifecycle.leaving.cancel();
-    dispatcher.hand_back();
-    if tokio::time::timeout(drain, empty(outcomes)).await.is_err() {
+    lifecycle.draining.cancel();
+    dispatcher.release_waiting();
+    if tokio::time::timeout(drain, wait_until_drained(outcomes))
+        .await
+        .is_err()
+    {
         tracing::warn!(
             in_hand = outcomes.leased().len(),
             "the drain time is over: connections are cut, what has not passed its final dot is handed back, the rest is settled as perhaps delivered"
         );
     }
-    lifecycle.cut_off.cancel();
+    lifecycle.abort.cancel();
     lifecycle.tasks.close();
     lifecycle.tasks.wait().await;
     outcomes.leave();
-    let _ = tokio::time::timeout(LAST_SETTLES, empty(outcomes)).await;
+    let _ = tokio::time::timeout(FINAL_SETTLE_TIMEOUT, wait_until_drained(outcomes)).await;
 }
 
 /// Until nothing is in hand and nothing is being handed back.
-async fn empty(outcomes: &Outcomes) {
+async fn wait_until_drained(outcomes: &Outcomes) {
     while !outcomes.leased().is_empty() {
-        tokio::time::sleep(LEAVING_POLL).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
 /// What proves to the queue that an older process of this node is dead: the same running kernel and the same data
 /// directory, which only one process can have locked. Two nodes that share a name and a machine have two directories.
-fn place(data_dir: &std::path::Path) -> String {
+fn instance_id(data_dir: &std::path::Path) -> String {
     use std::os::unix::fs::MetadataExt;
     let boot = std::fs::read_to_string(BOOT_ID).unwrap_or_default();
     match std::fs::metadata(data_dir) {
@@ -280,12 +283,12 @@ fn place(data_dir: &std::path::Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::place;
+    use super::instance_id;
 
     #[test]
-    fn two_directories_of_one_machine_are_two_places() {
+    fn instance_id_differs_per_data_directory() {
         let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        assert_eq!(place(one.path()), place(one.path()));
-        assert_ne!(place(one.path()), place(two.path()));
+        assert_eq!(instance_id(one.path()), instance_id(one.path()));
+        assert_ne!(instance_id(one.path()), instance_id(two.path()));
     }
 }

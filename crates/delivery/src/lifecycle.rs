@@ -7,9 +7,9 @@ use tokio_util::task::TaskTracker;
 #[derive(Clone, Default)]
 pub(crate) struct Lifecycle {
     /// No new work.
-    pub(crate) leaving: CancellationToken,
+    pub(crate) draining: CancellationToken,
     /// Connections end where they are.
-    pub(crate) cut_off: CancellationToken,
+    pub(crate) abort: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }
 
@@ -17,6 +17,6 @@ impl Lifecycle {
     /// Starts a task that a leaving node waits for, and that ends early when the node cuts its connections.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks
-            .spawn(self.cut_off.clone().run_until_cancelled_owned(task));
+            .spawn(self.abort.clone().run_until_cancelled_owned(task));
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 pub(crate) use flow::{Capacity, Flow, Seat};
 pub(crate) use provider::Provider;
-pub(crate) use rules::{Rules, Terms};
+pub(crate) use rules::{EffectiveLimits, Rules};
 
 use crate::mutex::lock;
 use crate::resolve::RouteKey;
@@ -33,9 +33,9 @@ pub(crate) struct Limits {
     nodes: AtomicU32,
     pub(crate) capacity: Arc<Capacity>,
     /// Has the flows of mail to all providers together, which pools, tenants and people limit.
-    everybody: OnceLock<Arc<Provider>>,
+    all_providers: OnceLock<Arc<Provider>>,
     /// The allocator should hear from this node.
-    pub(crate) news: Notify,
+    pub(crate) report_needed: Notify,
 }
 
 impl Limits {
@@ -55,8 +55,8 @@ impl Limits {
         self.revision.store(changed.revision, Ordering::Release);
     }
 
-    pub(crate) fn declare(&self, catalog: &Catalog) {
-        self.change(|rules| rules.declare(catalog));
+    pub(crate) fn apply_catalog(&self, catalog: &Catalog) {
+        self.change(|rules| rules.apply_catalog(catalog));
     }
 
     /// How many delivery nodes there are, as the queue says.
@@ -76,7 +76,7 @@ impl Limits {
         providers.entry(key.clone()).or_insert_with(new).clone()
     }
 
-    pub(crate) fn everybody(&self) -> &Arc<Provider> {
+    pub(crate) fn all_providers(&self) -> &Arc<Provider> {
         let new = || {
             Provider::new(
                 "*".into(),
@@ -84,7 +84,7 @@ impl Limits {
                 self.capacity.clone(),
             )
         };
-        self.everybody.get_or_init(|| Arc::new(new()))
+        self.all_providers.get_or_init(|| Arc::new(new()))
     }
 
     /// The providers that have metrics of their own.
@@ -96,8 +96,8 @@ impl Limits {
 
     /// Forgets the providers that no next hop and no parked lane refers to.
     pub(crate) fn forget_unused(&self) {
-        self.everybody().tidy();
-        let is_used = |one: &Arc<Provider>| !one.tidy() || Arc::strong_count(one) > 1;
+        self.all_providers().prune_flows();
+        let is_used = |one: &Arc<Provider>| !one.prune_flows() || Arc::strong_count(one) > 1;
         lock(&self.providers).retain(|_, provider| is_used(provider));
     }
 
@@ -111,7 +111,7 @@ impl Limits {
         if signals.len() < SIGNALS_MAX {
             signals.push(signal);
         }
-        self.news.notify_one();
+        self.report_needed.notify_one();
     }
 
     pub(crate) fn take_signals(&self) -> Vec<v1::ProviderSignal> {

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use resource::{OAuthCredential, SmartHostLogin};
 use sasl::Mechanism;
-use sasl::client::Selection;
+use sasl::client::MechanismSelection;
 use tokio::sync::watch;
 
 use crate::clock::now;
@@ -20,34 +20,34 @@ use crate::credentials::{Credential, Credentials};
 use crate::mutex::lock;
 use crate::oauth::{Network, Token, Tokens};
 use crate::route::Hop;
-use crate::tls::{NextHopTls, OwnCertificate};
+use crate::tls::{ClientCertificate, NextHopTls};
 
 mod trouble;
 
-use trouble::{LOGINS_MAX, Place, Reason, Troubles, place};
+use trouble::{LOGINS_MAX, LoginFailures, LoginKey, Reason, login_key};
 
 /// With what one connection logged in.
 #[derive(Clone, Debug)]
 pub(crate) struct Login {
     /// For the session; `None`: the certificate says who we are.
-    pub(crate) with: Option<sasl::client::Credentials>,
+    pub(crate) sasl_credentials: Option<sasl::client::Credentials>,
     /// For the handshake.
-    pub(crate) certificate: Option<OwnCertificate>,
+    pub(crate) certificate: Option<ClientCertificate>,
     declared: SmartHostLogin,
-    made_of: Credential,
+    source_credential: Credential,
     token: Option<Token>,
 }
 
 impl Login {
     /// When a token holds no more.
-    fn ends(&self) -> Option<Instant> {
+    fn expires_at(&self) -> Option<Instant> {
         self.token.as_ref().map(|token| token.ends)
     }
 }
 
 /// Why there is nothing to log in with.
 #[derive(Debug)]
-pub(crate) struct Without {
+pub(crate) struct CredentialError {
     pub(crate) reason: Reason,
     /// For people.
     pub(crate) text: String,
@@ -58,10 +58,10 @@ pub(crate) struct Without {
 pub(crate) struct Logins {
     credentials: watch::Receiver<Arc<Credentials>>,
     tokens: Tokens,
-    troubles: Troubles,
+    failures: LoginFailures,
     /// The mechanism that last succeeded. Starting each connection with one that fails would
     /// count towards the server's limit on failed logins.
-    mechanisms: Mutex<HashMap<Place, Mechanism>>,
+    mechanisms: Mutex<HashMap<LoginKey, Mechanism>>,
 }
 
 impl Logins {
@@ -69,7 +69,7 @@ impl Logins {
         Logins {
             credentials,
             tokens: Tokens::default(),
-            troubles: Troubles::default(),
+            failures: LoginFailures::default(),
             mechanisms: Mutex::default(),
         }
     }
@@ -87,10 +87,10 @@ impl Logins {
         &self,
         declared: &SmartHostLogin,
         network: Network<'_>,
-    ) -> Result<Login, Without> {
+    ) -> Result<Login, CredentialError> {
         loop {
             let secret = self.credential(declared);
-            let made = self.make(declared, secret.clone(), network).await;
+            let made = self.build_login(declared, secret.clone(), network).await;
             // What a former secret came to is no answer: the mail would wait for one that is there.
             if made.is_ok() || self.credential(declared) == secret {
                 return made;
@@ -98,27 +98,27 @@ impl Logins {
         }
     }
 
-    async fn make(
+    async fn build_login(
         &self,
         declared: &SmartHostLogin,
         secret: Option<Credential>,
         network: Network<'_>,
-    ) -> Result<Login, Without> {
+    ) -> Result<Login, CredentialError> {
         let Some(credential) = secret else {
             let text = format!(
                 "there is no secret {} for this smart host; create it, or correct its name in `auth`",
                 declared.credential
             );
             let reason = Reason::NoSecret;
-            return Err(Without { reason, text });
+            return Err(CredentialError { reason, text });
         };
         if declared.by_certificate {
             let certificate = own_certificate(declared, &credential, network.tls)?;
             return Ok(Login {
-                with: None,
+                sasl_credentials: None,
                 certificate: Some(certificate),
                 declared: declared.clone(),
-                made_of: credential,
+                source_credential: credential,
                 token: None,
             });
         }
@@ -128,7 +128,7 @@ impl Logins {
                 declared.credential
             );
             let reason = Reason::NoSecret;
-            return Err(Without { reason, text });
+            return Err(CredentialError { reason, text });
         }
         let username = match &declared.username {
             Some(username) => username.to_string(),
@@ -144,7 +144,7 @@ impl Logins {
                 let asked = self
                     .tokens
                     .get(client, &declared.credential, &credential, network);
-                let token = asked.await.map_err(|text| Without {
+                let token = asked.await.map_err(|text| CredentialError {
                     reason: Reason::NoToken,
                     text,
                 })?;
@@ -157,16 +157,16 @@ impl Logins {
             }
         };
         Ok(Login {
-            with: Some(with),
+            sasl_credentials: Some(with),
             certificate: None,
             declared: declared.clone(),
-            made_of: credential,
+            source_credential: credential,
             token,
         })
     }
 
     /// The host refuses it. `true`: it was a token that had served before, and there may be a better one.
-    pub(crate) async fn renew(&self, login: &Login) -> bool {
+    pub(crate) async fn discard_token(&self, login: &Login) -> bool {
         let (Some(client), Some(token)) = (&login.declared.oauth, &login.token) else {
             return false;
         };
@@ -179,12 +179,12 @@ impl Logins {
     pub(crate) fn is_current(&self, login: &Login) -> bool {
         let credentials = self.credentials.borrow();
         let is_unchanged = is_federated(&login.declared)
-            || credentials.get(&login.declared.credential) == Some(&login.made_of);
-        is_unchanged && login.ends().is_none_or(|ends| now() < ends)
+            || credentials.get(&login.declared.credential) == Some(&login.source_credential);
+        is_unchanged && login.expires_at().is_none_or(|ends| now() < ends)
     }
 
     /// Ends when the login is no longer current; without one never.
-    pub(crate) async fn outdated(&self, login: Option<&Login>) {
+    pub(crate) async fn wait_until_outdated(&self, login: Option<&Login>) {
         let Some(login) = login else {
             return std::future::pending().await;
         };
@@ -197,7 +197,7 @@ impl Logins {
                 }
             };
             let ends = async {
-                match login.ends() {
+                match login.expires_at() {
                     Some(ends) => tokio::time::sleep_until(ends.into()).await,
                     None => std::future::pending().await,
                 }
@@ -217,41 +217,52 @@ impl Logins {
     }
 
     /// What failed lately with a host and would fail again: a wrong password that is tried without end locks the account.
-    pub(crate) fn trouble(&self, hop: &Hop) -> Option<proto::v1::RecipientResult> {
+    pub(crate) fn recent_failure(&self, hop: &Hop) -> Option<proto::v1::RecipientResult> {
         let secret = self.credential(hop.login.as_ref()?);
-        self.troubles.known(hop, secret.as_ref(), now())
+        self.failures.active_failure(hop, secret.as_ref(), now())
     }
 
     /// A person wants mail to go that waits for this credential.
     pub(crate) fn try_now(&self, credential: &str) {
-        self.troubles.hurry(credential, now());
+        self.failures.clear_backoff(credential, now());
     }
 
     /// The host refused a login. `result` is what the mail that waits for it is told.
-    pub(crate) fn refused(&self, hop: &Hop, login: &Login, result: &proto::v1::RecipientResult) {
-        let secret = Some(&login.made_of);
-        self.troubles
-            .begin(hop, secret, Reason::Refused, result, now());
+    pub(crate) fn record_rejection(
+        &self,
+        hop: &Hop,
+        login: &Login,
+        result: &proto::v1::RecipientResult,
+    ) {
+        let secret = Some(&login.source_credential);
+        self.failures
+            .record_failure(hop, secret, Reason::Refused, result, now());
     }
 
     /// There was nothing to log in with.
-    pub(crate) fn lacked(&self, hop: &Hop, reason: Reason, result: &proto::v1::RecipientResult) {
-        self.troubles.begin(hop, None, reason, result, now());
+    pub(crate) fn record_missing_credentials(
+        &self,
+        hop: &Hop,
+        reason: Reason,
+        result: &proto::v1::RecipientResult,
+    ) {
+        self.failures
+            .record_failure(hop, None, reason, result, now());
     }
 
     /// Which mechanisms a new connection to the hop may use.
-    pub(crate) fn mechanisms(&self, hop: &Hop) -> Selection {
+    pub(crate) fn mechanisms(&self, hop: &Hop) -> MechanismSelection {
         if let Some(fixed) = hop.login.as_ref().and_then(|login| login.mechanism) {
-            return Selection::Only(fixed);
+            return MechanismSelection::Only(fixed);
         }
-        let last = place(hop).and_then(|place| lock(&self.mechanisms).get(&place).copied());
-        last.map_or(Selection::Any, Selection::Prefer)
+        let last = login_key(hop).and_then(|place| lock(&self.mechanisms).get(&place).copied());
+        last.map_or(MechanismSelection::Any, MechanismSelection::Prefer)
     }
 
     /// The host took the login.
-    pub(crate) fn succeeded(&self, hop: &Hop, mechanism: Option<Mechanism>) {
-        self.troubles.end(hop);
-        if let Some((place, mechanism)) = place(hop).zip(mechanism) {
+    pub(crate) fn record_success(&self, hop: &Hop, mechanism: Option<Mechanism>) {
+        self.failures.record_success(hop);
+        if let Some((place, mechanism)) = login_key(hop).zip(mechanism) {
             let mut all = lock(&self.mechanisms);
             if all.len() >= LOGINS_MAX {
                 all.clear();
@@ -295,11 +306,11 @@ fn own_certificate(
     declared: &SmartHostLogin,
     credential: &Credential,
     tls: &NextHopTls,
-) -> Result<OwnCertificate, Without> {
+) -> Result<ClientCertificate, CredentialError> {
     let found = credential.certificate.as_ref();
     let found = found.ok_or("holds no certificate (tls.crt and tls.key)");
-    let own = found.and_then(|certificate| tls.own(certificate));
-    own.map_err(|why| Without {
+    let own = found.and_then(|certificate| tls.client_certificate(certificate));
+    own.map_err(|why| CredentialError {
         reason: Reason::NoSecret,
         text: format!(
             "the secret {} for this smart host {why}; correct it",

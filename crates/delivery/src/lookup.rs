@@ -7,7 +7,7 @@ use dns::{MxAnswer, MxHost, Resolver};
 use resource::MtaSts;
 use tokio::sync::Semaphore;
 
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::demands;
 use crate::limits::Limits;
 use crate::resolve;
@@ -15,11 +15,11 @@ use crate::site::Site;
 use crate::sts::Policies;
 
 /// Each has a socket, as a connection has.
-const LOOKUPS_AT_ONCE: usize = 500;
+const MAX_CONCURRENT_LOOKUPS: usize = 500;
 
 /// See the module.
 pub(crate) struct Lookup {
-    configured: Arc<Configured>,
+    configured: Arc<LiveConfig>,
     resolver: Resolver,
     policies: Arc<Policies>,
     limits: Arc<Limits>,
@@ -28,7 +28,7 @@ pub(crate) struct Lookup {
 
 impl Lookup {
     pub(crate) fn new(
-        configured: Arc<Configured>,
+        configured: Arc<LiveConfig>,
         resolver: Resolver,
         policies: Arc<Policies>,
         limits: Arc<Limits>,
@@ -38,12 +38,12 @@ impl Lookup {
             resolver,
             policies,
             limits,
-            permits: Semaphore::new(LOOKUPS_AT_ONCE),
+            permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
         }
     }
 
     /// A domain's hosts, with what it demands of them. `None`: the DNS names no host.
-    pub(crate) async fn site_of(&self, domain: &str) -> Option<Site> {
+    pub(crate) async fn resolve_site(&self, domain: &str) -> Option<Site> {
         let settings = self.configured.settings();
         let permit = self.permits.acquire().await;
         let (answer, is_secure) = resolve::mx(&self.resolver, domain, settings.dane).await;
@@ -65,10 +65,10 @@ impl Lookup {
         // Policies have permits of their own: a slow policy host must not keep other domains from their MX.
         drop(permit);
         let policy = match settings.mta_sts {
-            MtaSts::Enabled => self.policies.of(domain).await,
+            MtaSts::Enabled => self.policies.policy_for(domain).await,
             MtaSts::Disabled => None,
         };
-        let policy = policy.map(|policy| demands::relax(policy, domain, &settings));
+        let policy = policy.map(|policy| demands::apply_sts_exceptions(policy, domain, &settings));
         site.demands = demands::decide(&site.hosts, published, policy.as_deref());
         Some(site)
     }

@@ -7,14 +7,14 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use lease::{Pause, Why};
+use lease::{Pause, PauseCause};
 use pacing::{FairQueue, Rank, Share};
 use tokio::sync::Notify;
 
-use crate::attempt::Work;
-use crate::limits::{Flow, Limits, Provider, Seat, Terms};
+use crate::attempt::DeliveryItem;
+use crate::limits::{EffectiveLimits, Flow, Limits, Provider, Seat};
 use crate::resolve::RouteKey;
-use crate::window::Window;
+use crate::window::ConnectionWindow;
 
 mod active;
 mod destinations;
@@ -24,18 +24,18 @@ mod pauses;
 mod shared;
 mod tenants;
 
-pub(crate) use active::{Active, Surplus};
-use destinations::Seen;
-use held::Held;
-pub(crate) use shared::Pass;
-use tenants::Tenants;
+pub(crate) use active::{ActiveNextHops, Surplus};
+use destinations::DestinationStats;
+use held::DeferredItems;
+pub(crate) use shared::SendPermit;
+use tenants::TenantRejections;
 
 /// A flow over all providers has room for so many of one provider: a slow one must not take it all.
-const WIDE_ROOMS: u32 = 6;
+const GLOBAL_FLOW_MULTIPLIER: u32 = 6;
 /// How often a refusal because of this relay's set-up is logged for one next hop.
-const COMPLAIN_EVERY: Duration = Duration::from_secs(600);
+const SETUP_LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a next hop that offers PIPELINING and cannot do it is spoken to without: a try costs a message the whole time of a reply.
-const ONE_BY_ONE_FOR: Duration = Duration::from_secs(3600);
+const NO_PIPELINING_DURATION: Duration = Duration::from_secs(3600);
 
 /// One next hop.
 #[derive(Debug)]
@@ -43,28 +43,28 @@ pub(crate) struct NextHopQueue {
     pub(crate) via: RouteKey,
     pub(crate) provider: Arc<Provider>,
     limits: Arc<Limits>,
-    active: Arc<Active>,
+    active: Arc<ActiveNextHops>,
     own: Weak<NextHopQueue>,
-    state: Mutex<State>,
+    state: Mutex<NextHopState>,
     /// The allocator has answered.
-    answered: Notify,
+    allocator_responded: Notify,
     /// One permit for each item that came while connections were idle.
     pub(crate) wake: Notify,
 }
 
 /// An item that waits for a connection.
 #[derive(Debug)]
-struct Waiting {
-    work: Work,
+struct WaitingItem {
+    work: DeliveryItem,
     seat: Seat,
     wide: Option<Seat>,
     since: Instant,
 }
 
 #[derive(Debug)]
-struct State {
-    queue: FairQueue<Waiting>,
-    window: Window,
+struct NextHopState {
+    queue: FairQueue<WaitingItem>,
+    window: ConnectionWindow,
     /// Tasks that may still take items.
     connections: u32,
     /// Those, and the ones whose socket is not closed yet.
@@ -72,31 +72,31 @@ struct State {
     dialing: u32,
     idle: u32,
     /// Until when, and why.
-    paused: Option<(Instant, Why, Arc<str>)>,
-    tenants: Tenants,
+    paused: Option<(Instant, PauseCause, Arc<str>)>,
+    tenants: TenantRejections,
     /// The destination that last did so since the next hop judged any mail.
-    refusing: Option<String>,
+    last_rejecting_destination: Option<String>,
     /// When that was last logged.
-    complained: Option<Instant>,
+    setup_logged_at: Option<Instant>,
     /// Until when no PIPELINING is used.
-    one_by_one: Option<Instant>,
+    no_pipelining_until: Option<Instant>,
     /// A transaction came to its end there, and it was not found dead since.
     proven: bool,
     /// Whether the host takes our login is not known: one connection finds out. Twenty wrong passwords at once lock an account.
-    is_untried: bool,
-    held: Held,
-    terms: Terms,
+    login_untested: bool,
+    held: DeferredItems,
+    terms: EffectiveLimits,
     share: Share,
     /// Its number in reports to the allocator; 0: it is in none.
     site: u64,
     /// Messages that were taken since the last report.
     accepted: u32,
     /// Connections that have an item and wait for a permit, with its tenant and rank.
-    asking: Vec<(String, Rank)>,
-    /// [`Active`] lists it.
+    permit_waiters: Vec<(String, Rank)>,
+    /// [`ActiveNextHops`] lists it.
     is_active: bool,
-    used: Instant,
-    seen: HashMap<String, Seen>,
+    last_used: Instant,
+    destination_stats: HashMap<String, DestinationStats>,
 }
 
 /// What became of an item that was given to a next hop.
@@ -107,7 +107,7 @@ pub(crate) enum Enqueued {
     /// Start one more connection.
     Connect,
     /// The next hop takes nothing for so long: hand the item back.
-    Dead(Box<Work>, Pause),
+    Dead(Box<DeliveryItem>, Pause),
     /// It is to wait in the queue.
     Surplus(Box<Surplus>),
 }
@@ -117,36 +117,36 @@ impl NextHopQueue {
         via: RouteKey,
         connections_max: u32,
         limits: Arc<Limits>,
-        active: Arc<Active>,
+        active: Arc<ActiveNextHops>,
         now: Instant,
     ) -> Arc<NextHopQueue> {
         let provider = limits.provider(&via);
-        let state = State {
+        let state = NextHopState {
             queue: FairQueue::default(),
             window: match via.is_by_mx() {
-                true => Window::starting_slowly(connections_max),
-                false => Window::new(connections_max),
+                true => ConnectionWindow::with_slow_start(connections_max),
+                false => ConnectionWindow::new(connections_max),
             },
             open: 0,
             connections: 0,
             dialing: 0,
             idle: 0,
             paused: None,
-            tenants: Tenants::default(),
-            refusing: None,
-            complained: None,
-            one_by_one: None,
+            tenants: TenantRejections::default(),
+            last_rejecting_destination: None,
+            setup_logged_at: None,
+            no_pipelining_until: None,
             proven: false,
-            is_untried: via.credentials().next().is_some(),
-            held: Held::default(),
-            terms: limits.rules().terms(&via, &provider),
+            login_untested: via.credentials().next().is_some(),
+            held: DeferredItems::default(),
+            terms: limits.rules().effective_limits(&via, &provider),
             share: Share::default(),
             site: 0,
             accepted: 0,
-            asking: Vec::new(),
+            permit_waiters: Vec::new(),
             is_active: false,
-            used: now,
-            seen: HashMap::new(),
+            last_used: now,
+            destination_stats: HashMap::new(),
         };
         Arc::new_cyclic(|own| NextHopQueue {
             via,
@@ -155,30 +155,30 @@ impl NextHopQueue {
             active,
             own: own.clone(),
             state: Mutex::new(state),
-            answered: Notify::new(),
+            allocator_responded: Notify::new(),
             wake: Notify::new(),
         })
     }
 
     /// Gives it an item.
-    pub(crate) fn enqueue(&self, work: Work, now: Instant) -> Enqueued {
+    pub(crate) fn enqueue(&self, work: DeliveryItem, now: Instant) -> Enqueued {
         let mut state = self.state();
-        state.used = now;
+        state.last_used = now;
         state.tenants.came(work.tenant(), now);
-        let pause = self.closing(&state, &work, now);
+        let pause = self.blocking_pause(&state, &work, now);
         if let Some(left) = state.pause_left(now).filter(|_| pause.is_none()) {
             return Enqueued::Dead(Box::new(work), left);
         }
         let flow = self.provider.flow(work.tenant(), work.class());
         flow.set_rate(state.terms.per_hour, self.limits.nodes());
-        let wide = self.wide_flow(&state, &work);
+        let wide = self.global_flow(&state, &work);
         let (lane, is_urgent) = ((work.shard, work.destination()), rank(&work).priority > 0);
         let full = match &wide {
             _ if pause.is_some() || !flow.admits(lane, is_urgent, now) => {
                 Some((&flow, &self.provider))
             }
             Some(wide) if !wide.admits(lane, is_urgent, now) => {
-                Some((wide, self.limits.everybody()))
+                Some((wide, self.limits.all_providers()))
             }
             _ => None,
         };
@@ -202,11 +202,14 @@ impl NextHopQueue {
     }
 
     /// The item's flow over all providers, where its tenant or the pool has limits.
-    fn wide_flow(&self, state: &State, work: &Work) -> Option<Arc<Flow>> {
-        let per_hour = state.terms.rules.wide(work.tenant())?;
-        let flow = self.limits.everybody().flow(work.tenant(), work.class());
+    fn global_flow(&self, state: &NextHopState, work: &DeliveryItem) -> Option<Arc<Flow>> {
+        let per_hour = state.terms.rules.global_limit(work.tenant())?;
+        let flow = self
+            .limits
+            .all_providers()
+            .flow(work.tenant(), work.class());
         flow.set_rate(
-            per_hour.map(|rate| rate.saturating_mul(WIDE_ROOMS)),
+            per_hour.map(|rate| rate.saturating_mul(GLOBAL_FLOW_MULTIPLIER)),
             self.limits.nodes(),
         );
         Some(flow)
@@ -214,8 +217,8 @@ impl NextHopQueue {
 
     fn push(
         &self,
-        state: &mut State,
-        work: Work,
+        state: &mut NextHopState,
+        work: DeliveryItem,
         (flow, wide): (Arc<Flow>, Option<Arc<Flow>>),
         since: Instant,
     ) {
@@ -223,7 +226,7 @@ impl NextHopQueue {
         let weight = state.terms.rules.pacing.tenant(&tenant).weight;
         let octets = work.handout.body.len();
         let (seat, wide) = (flow.seat(octets), wide.map(|flow| flow.seat(octets)));
-        let waiting = Waiting {
+        let waiting = WaitingItem {
             work,
             seat,
             wide,
@@ -235,7 +238,7 @@ impl NextHopQueue {
         if state.idle > 0 {
             self.wake.notify_one();
         }
-        self.tell(state);
+        self.mark_changed(state);
     }
 
     /// No item waits.
@@ -244,32 +247,32 @@ impl NextHopQueue {
     }
 
     /// An item that lost its connection waits for another one, in its former place.
-    pub(crate) fn put_back(&self, work: Work, now: Instant) {
+    pub(crate) fn put_back(&self, work: DeliveryItem, now: Instant) {
         let flow = self.provider.flow(work.tenant(), work.class());
         let mut state = self.state();
-        let wide = self.wide_flow(&state, &work);
+        let wide = self.global_flow(&state, &work);
         self.push(&mut state, work, (flow, wide), now);
     }
 
     /// The next item, for a result that needs no transaction.
-    pub(crate) fn pop(&self) -> Option<Work> {
+    pub(crate) fn pop(&self) -> Option<DeliveryItem> {
         self.state().queue.pop(|_| true).map(|waiting| waiting.work)
     }
 
     /// All items.
-    pub(crate) fn drain(&self) -> Vec<Work> {
+    pub(crate) fn drain(&self) -> Vec<DeliveryItem> {
         let all = self.state().queue.extract(|_| true);
         all.into_iter().map(|waiting| waiting.work).collect()
     }
 
     /// The items that have waited for so long.
-    pub(crate) fn drain_older(&self, age: Duration, now: Instant) -> Vec<Work> {
+    pub(crate) fn drain_older(&self, age: Duration, now: Instant) -> Vec<DeliveryItem> {
         let old = self.state().queue.extract(|one| now >= one.since + age);
         old.into_iter().map(|waiting| waiting.work).collect()
     }
 
     /// A connection's task begins to wait for work (`true`) or no longer does.
-    pub(crate) fn idle(&self, idle: bool, now: Instant) {
+    pub(crate) fn set_idle(&self, idle: bool, now: Instant) {
         let mut state = self.state();
         if !idle {
             state.idle = state.idle.saturating_sub(1);
@@ -277,14 +280,14 @@ impl NextHopQueue {
         }
         state.idle += 1;
         // It may have come since the task looked.
-        if state.ready(now) > 0 && !state.is_crowded(now) {
+        if state.ready(now) > 0 && !state.exceeds_share(now) {
             self.wake.notify_one();
         }
-        self.tell(&mut state);
+        self.mark_changed(&mut state);
     }
 
     /// A connection stands (`true`), or its task looks for a host again. Gives how many more are claimed, which waited for the first.
-    pub(crate) fn standing(&self, standing: bool, now: Instant) -> usize {
+    pub(crate) fn set_established(&self, standing: bool, now: Instant) -> usize {
         let mut state = self.state();
         if !standing {
             state.dialing += 1;
@@ -292,8 +295,8 @@ impl NextHopQueue {
         }
         state.dialing = state.dialing.saturating_sub(1);
         let stand = state.connections.saturating_sub(state.dialing);
-        state.window.stood(stand, now);
-        if !std::mem::take(&mut state.is_untried) {
+        state.window.record_established(stand, now);
+        if !std::mem::take(&mut state.login_untested) {
             return 0;
         }
         // This one takes an item itself.
@@ -305,59 +308,63 @@ impl NextHopQueue {
 
     /// A transaction ended on a live connection, and the host may have `taken` the message. `true`: there is room for one more
     /// connection, claimed.
-    pub(crate) fn succeeded(&self, taken: bool, now: Instant) -> bool {
+    pub(crate) fn record_transaction(&self, taken: bool, now: Instant) -> bool {
         if taken {
             self.provider.accepted(now);
         }
         let mut state = self.state();
         state.accepted = state.accepted.saturating_add(taken.into());
-        state.window.succeeded(now);
+        state.window.record_success(now);
         state.paused = None;
-        state.tenants.judged();
-        state.refusing = None;
+        state.tenants.reset();
+        state.last_rejecting_destination = None;
         state.proven = true;
         state.claim(now)
     }
 
     /// A counted connection did not come about. `true`: others stand, so that it was only one too many, and they serve what waits. So
     /// may those that are being made where a host was `reached`: it turns one away before it has greeted the others.
-    pub(crate) fn has_others(&self, reached: bool, now: Instant) -> bool {
+    pub(crate) fn record_connect_failure(&self, reached: bool, now: Instant) -> bool {
         let mut state = self.state();
         let others = match reached {
             true => state.connections.saturating_sub(1),
             false => state.connections.saturating_sub(state.dialing),
         };
         if others > 0 {
-            state.window.refused_one_more(others, now);
+            state.window.record_limit_reached(others, now);
         }
         others > 0
     }
 
     /// PIPELINING failed there.
-    pub(crate) fn speak_one_by_one(&self, now: Instant) {
-        self.state().one_by_one = Some(now + ONE_BY_ONE_FOR);
+    pub(crate) fn disable_pipelining(&self, now: Instant) {
+        self.state().no_pipelining_until = Some(now + NO_PIPELINING_DURATION);
     }
 
     /// Whether it is spoken to without PIPELINING.
-    pub(crate) fn speaks_one_by_one(&self, now: Instant) -> bool {
-        self.state().one_by_one.is_some_and(|until| now < until)
+    pub(crate) fn is_pipelining_disabled(&self, now: Instant) -> bool {
+        self.state()
+            .no_pipelining_until
+            .is_some_and(|until| now < until)
     }
 
     /// Whether a refusal because of this relay's set-up is to be logged: one in a while is.
-    pub(crate) fn complains(&self, now: Instant) -> bool {
+    pub(crate) fn should_log_setup_rejection(&self, now: Instant) -> bool {
         let mut state = self.state();
-        let quiet = state.complained.is_some_and(|at| now < at + COMPLAIN_EVERY);
+        let quiet = state
+            .setup_logged_at
+            .is_some_and(|at| now < at + SETUP_LOG_INTERVAL);
         if !quiet {
-            state.complained = Some(now);
+            state.setup_logged_at = Some(now);
         }
         !quiet
     }
 
     /// A connection's task takes no item any more: it ends while dialing (`dialing`), or its connection does. `true`: start
     /// another one, claimed.
-    pub(crate) fn ended(&self, dialing: bool, now: Instant) -> bool {
+    pub(crate) fn connection_ended(&self, dialing: bool, now: Instant) -> bool {
         let mut state = self.state();
-        state.used = now;
+        state.last_used = now;
         state.connections = state.connections.saturating_sub(1);
         if dialing {
             state.dialing = state.dialing.saturating_sub(1);
@@ -366,10 +373,10 @@ impl NextHopQueue {
     }
 
     /// The task of a claimed connection has ended, and its socket is closed. `true`: start another one, claimed.
-    pub(crate) fn closed(&self, now: Instant) -> bool {
+    pub(crate) fn connection_closed(&self, now: Instant) -> bool {
         let mut state = self.state();
         state.open = state.open.saturating_sub(1);
-        self.tell(&mut state);
+        self.mark_changed(&mut state);
         state.claim(now)
     }
 
@@ -400,20 +407,23 @@ impl NextHopQueue {
     pub(crate) fn unused_since(&self, since: Instant) -> bool {
         let state = self.state();
         let is_quiet = state.queue.is_empty() && state.open == 0;
-        is_quiet && state.used < since && state.held.is_over(state.used, since)
+        is_quiet && state.last_used < since && state.held.is_expired(state.last_used, since)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NextHopState> {
         // Each change is a few assignments that do not panic.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.terms.revision() != self.limits.revision() {
-            state.terms = self.limits.rules().terms(&self.via, &self.provider);
+            state.terms = self
+                .limits
+                .rules()
+                .effective_limits(&self.via, &self.provider);
         }
         state
     }
 }
 
-fn rank(work: &Work) -> Rank {
+fn rank(work: &DeliveryItem) -> Rank {
     let message = work.handout.message.as_ref();
     Rank {
         priority: message.map_or(0, |message| message.priority),
@@ -421,10 +431,10 @@ fn rank(work: &Work) -> Rank {
     }
 }
 
-impl State {
+impl NextHopState {
     /// What this node's own window allows.
     fn connections_max(&self, now: Instant) -> u32 {
-        match self.is_untried {
+        match self.login_untested {
             true => 1,
             false => self.window.connections_at(now),
         }
@@ -435,7 +445,8 @@ impl State {
         if self.queue.len() <= taken_care_of || self.connections >= self.connections_max(now) {
             return false;
         }
-        if self.terms.is_paused(now) || self.needs_slots() && self.open >= self.share.may_open(now)
+        if self.terms.is_paused(now)
+            || self.needs_slots() && self.open >= self.share.open_limit(now)
         {
             return false;
         }

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use crate::clock::now;
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::limits::Limits;
 use crate::mutex::lock;
-use crate::next_hop::{Active, NextHopQueue};
+use crate::next_hop::{ActiveNextHops, NextHopQueue};
 use crate::notice::{LeaseNotice, Notices};
 use crate::resolve::RouteKey;
 
@@ -18,16 +18,16 @@ const PROBES: usize = 5;
 /// See the module.
 pub(crate) struct NextHops {
     /// Those that have mail or connections.
-    pub(crate) active: Arc<Active>,
+    pub(crate) active: Arc<ActiveNextHops>,
     by_route: Mutex<HashMap<RouteKey, Arc<NextHopQueue>>>,
-    configured: Arc<Configured>,
+    configured: Arc<LiveConfig>,
     limits: Arc<Limits>,
     notices: Notices,
 }
 
 impl NextHops {
     pub(crate) fn new(
-        configured: Arc<Configured>,
+        configured: Arc<LiveConfig>,
         limits: Arc<Limits>,
         notices: Notices,
     ) -> NextHops {
@@ -60,7 +60,7 @@ impl NextHops {
     }
 
     /// The next hop, if it has had mail lately.
-    pub(crate) fn known(&self, via: &RouteKey) -> Option<Arc<NextHopQueue>> {
+    pub(crate) fn get_existing(&self, via: &RouteKey) -> Option<Arc<NextHopQueue>> {
         lock(&self.by_route).get(via).cloned()
     }
 
@@ -70,28 +70,28 @@ impl NextHops {
     }
 
     /// The next hops whose route is chosen.
-    pub(crate) fn chosen(&self, is_chosen: impl Fn(&RouteKey) -> bool) -> Vec<Arc<NextHopQueue>> {
+    pub(crate) fn matching(&self, is_chosen: impl Fn(&RouteKey) -> bool) -> Vec<Arc<NextHopQueue>> {
         let all = lock(&self.by_route);
-        let chosen = all.iter().filter(|(via, _)| is_chosen(via));
-        chosen.map(|(_, next_hop)| next_hop.clone()).collect()
+        let matching = all.iter().filter(|(via, _)| is_chosen(via));
+        matching.map(|(_, next_hop)| next_hop.clone()).collect()
     }
 
     /// Secrets have changed: next hops that are logged in to with them are tried at once, and one item of each shows whether others may
     /// follow.
-    pub(crate) fn try_again(&self, is_changed: impl Fn(&str) -> bool) {
-        for next_hop in self.chosen(|via| via.credentials().any(&is_changed)) {
-            for destination in next_hop.begin_anew() {
-                self.notices.free(&destination);
+    pub(crate) fn retry_after_credential_change(&self, is_changed: impl Fn(&str) -> bool) {
+        for next_hop in self.matching(|via| via.credentials().any(&is_changed)) {
+            for destination in next_hop.reset_backoff() {
+                self.notices.end_backoff(&destination);
             }
-            self.notices.retry(next_hop.take_held(PROBES));
+            self.notices.retry(next_hop.take_unattempted(PROBES));
         }
     }
 
     /// `before` is the former number of people's pauses. Mail that one of them deferred is tried again when it has ended.
-    pub(crate) fn after_pauses(&self, before: usize) {
+    pub(crate) fn retry_after_unpause(&self, before: usize) {
         if self.limits.rules().pauses() < before {
-            for next_hop in self.chosen(|via| !via.smart_hosts().is_empty()) {
-                self.notices.retry(next_hop.take_held(PROBES));
+            for next_hop in self.matching(|via| !via.smart_hosts().is_empty()) {
+                self.notices.retry(next_hop.take_unattempted(PROBES));
             }
         }
     }

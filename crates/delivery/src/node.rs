@@ -10,13 +10,13 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::now;
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::connections::Connections;
-use crate::declared::Declared;
+use crate::declared::KnownInboundDomains;
 use crate::dispatch::Dispatcher;
 use crate::dkim::Signatures;
-use crate::follow::Changes;
-use crate::habits::Habits;
+use crate::follow::ChangeWatcher;
+use crate::habits::HostCapabilityCache;
 use crate::housekeeping::Housekeeping;
 use crate::intake::Intake;
 use crate::journal::Journal;
@@ -29,8 +29,8 @@ use crate::notice::{LeaseNotice, Notices};
 use crate::outcomes::Outcomes;
 use crate::parking::Parking;
 use crate::quota::Quotas;
-use crate::returned::Returned;
-use crate::site::Sites;
+use crate::returned::FeedbackHandler;
+use crate::site::SiteCache;
 use crate::sts::Policies;
 use crate::suspects::Suspects;
 use crate::tls::NextHopTls;
@@ -38,7 +38,7 @@ use crate::{leases, pacer, settle, worker};
 
 /// What a node is made from.
 pub(crate) struct Inputs {
-    pub(crate) configured: Arc<Configured>,
+    pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) queue: QueueClient,
     pub(crate) resolver: Resolver,
@@ -50,15 +50,15 @@ pub(crate) struct Inputs {
 }
 
 /// What the one task needs that is not started yet: the driver of the leases.
-pub(crate) struct Started {
+pub(crate) struct LeaseDriverInputs {
     pub(crate) leasing: leases::Parts,
     pub(crate) notices: mpsc::UnboundedReceiver<LeaseNotice>,
     /// Becomes true when the node knows what is paused.
-    pub(crate) knows_pauses: watch::Receiver<bool>,
+    pub(crate) pauses_received: watch::Receiver<bool>,
 }
 
-/// The tasks run until `over`.
-pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
+/// The tasks run until `shutdown`.
+pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriverInputs {
     let Inputs {
         configured,
         lifecycle,
@@ -74,14 +74,14 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
     let (notices, noticed) = mpsc::unbounded_channel();
     let (settles, to_settle) = mpsc::unbounded_channel();
     let (connect, to_connect) = mpsc::unbounded_channel();
-    let (informed, knows_pauses) = watch::channel(false);
+    let (informed, pauses_received) = watch::channel(false);
     let notices = Notices(notices);
 
     let limits = Arc::new(Limits::default());
     if let Some(catalog) = &*configured.catalog.borrow() {
-        limits.declare(catalog);
+        limits.apply_catalog(catalog);
     }
-    let leaving = lifecycle.leaving.clone();
+    let leaving = lifecycle.draining.clone();
     let outcomes = Arc::new(Outcomes::new(
         journal,
         configured.clone(),
@@ -95,7 +95,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         configured.config.proxies.clone(),
         tls.trust.clone(),
         configured.config.policy_port,
-        lifecycle.cut_off.clone(),
+        lifecycle.abort.clone(),
     );
     let lookup = Arc::new(Lookup::new(
         configured.clone(),
@@ -114,10 +114,10 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         notices.clone(),
     ));
     let connections = Arc::new(Connections::new(configured.clone(), connect));
-    let returned = Arc::new(Returned::new(configured.clone(), queue.clone()));
+    let returned = Arc::new(FeedbackHandler::new(configured.clone(), queue.clone()));
     let suppressions = Arc::new(Checker::new(queue.clone()));
-    let sites = Arc::new(Sites::default());
-    let declared = Arc::new(Declared::default());
+    let sites = Arc::new(SiteCache::default());
+    let declared = Arc::new(KnownInboundDomains::default());
     let dispatcher = Arc::new(Dispatcher {
         configured: configured.clone(),
         lifecycle: lifecycle.clone(),
@@ -143,7 +143,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         parking: parking.clone(),
         dispatcher: dispatcher.clone(),
     });
-    let changes = Arc::new(Changes {
+    let changes = Arc::new(ChangeWatcher {
         configured: configured.clone(),
         notices: notices.clone(),
         limits: limits.clone(),
@@ -158,7 +158,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         next_hops: next_hops.clone(),
         sites: sites.clone(),
         policies,
-        forgotten_at: now(),
+        last_eviction: now(),
         limits: limits.clone(),
     };
     let pacing = Arc::new(pacer::Parts {
@@ -181,7 +181,7 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
         declared,
         connections,
         tls,
-        habits: Habits::default(),
+        habits: HostCapabilityCache::default(),
         logins,
         queue: queue.clone(),
         quotas: Quotas::default(),
@@ -195,15 +195,15 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
     });
 
     spawn(
-        over,
+        shutdown,
         settle::run(queue.clone(), outcomes.clone(), to_settle),
     );
-    spawn(over, worker::run_all(workers, to_connect));
-    spawn(over, pacer::run(pacing, informed));
-    spawn(over, changes.clone().follow_credentials());
-    spawn(over, changes.clone().follow_routes());
-    spawn(over, async move { suppressions.follow().await });
-    Started {
+    spawn(shutdown, worker::run_all(workers, to_connect));
+    spawn(shutdown, pacer::run(pacing, informed));
+    spawn(shutdown, changes.clone().follow_credentials());
+    spawn(shutdown, changes.clone().follow_routes());
+    spawn(shutdown, async move { suppressions.follow().await });
+    LeaseDriverInputs {
         leasing: leases::Parts {
             queue,
             leaving,
@@ -216,10 +216,10 @@ pub(crate) fn start(inputs: Inputs, over: &CancellationToken) -> Started {
             housekeeping,
         },
         notices: noticed,
-        knows_pauses,
+        pauses_received,
     }
 }
 
-fn spawn(over: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
-    tokio::spawn(over.clone().run_until_cancelled_owned(task));
+fn spawn(shutdown: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(task));
 }

@@ -17,7 +17,7 @@ pub(crate) enum LeaseNotice {
     /// These items wait for what is there now: they are due at once.
     Retry(Vec<(u32, ItemId)>),
     /// One of the results that must go first, of this shard, is settled.
-    SettledFirst(u32),
+    RecoveredResultSettled(u32),
 }
 
 /// Sends notices.
@@ -31,7 +31,7 @@ impl Notices {
     }
 
     /// A destination backs off no more.
-    pub(crate) fn free(&self, destination: &str) {
+    pub(crate) fn end_backoff(&self, destination: &str) {
         self.send(LeaseNotice::Free(destination.to_owned()));
     }
 

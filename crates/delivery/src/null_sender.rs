@@ -30,7 +30,7 @@ pub(crate) fn substitute(
     message: &v1::HandoutMessage,
     header: &[u8],
 ) -> Option<Mailbox> {
-    let [author] = <[Mailbox; 1]>::try_from(Authors::of_header(header).ok()?.from).ok()?;
+    let [author] = <[Mailbox; 1]>::try_from(Authors::from_header(header).ok()?.from).ok()?;
     let is_tenants = catalog.owner_of(author.destination().as_str()) == Some(&*message.tenant);
     (message.is_report || message.has_principal && is_tenants).then_some(author)
 }

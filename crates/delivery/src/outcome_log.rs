@@ -5,12 +5,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use mail::AddressDetail;
 use proto::v1;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::route::Hop;
 
 /// One line for each recipient.
 pub(crate) fn log(
-    work: &Work,
+    work: &DeliveryItem,
     results: &[v1::RecipientResult],
     hop: Option<&Hop>,
     detail: AddressDetail,
@@ -27,12 +27,12 @@ pub(crate) fn log(
         };
         tracing::info!(
             id = %work.item.message,
-            to = %detail.of(to),
+            to = %detail.redact(to),
             host = hop.map_or(result.remote_host.as_str(), |hop| &hop.host),
             address = result.remote_address,
             tls = result.tls,
             dkim = result.dkim_selectors.join(","),
-            reply = %detail.of_reply(&reply(result), to),
+            reply = %detail.redact_reply(&reply(result), to),
             // As `queue list` counts them: failed connections too, and this one.
             tries = work.handout.attempts + work.handout.unreached + 1,
             delay_seconds = seconds,
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_is_shown_as_it_was_said_and_else_with_a_status() {
+    fn reply_is_verbatim_or_prefixed_with_status() {
         let said = v1::RecipientResult {
             code: 550,
             enhanced: "5.1.1".into(),

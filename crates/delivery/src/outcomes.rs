@@ -5,15 +5,15 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures::FutureExt;
-use lease::outcomes::{self, Admission, Next, Stores};
-use lease::{FENCE, ItemId, LeasedItems, Stage, Stop};
+use lease::outcomes::{self, Admission, SettleFollowUp, Stores};
+use lease::{FENCE_TIMEOUT, ItemId, LeasedItems, Stage, StopReason};
 use proto::v1;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::{At, Work};
-use crate::configured::Configured;
-use crate::journal::{Error, Journal, Medium};
+use crate::attempt::{AttemptInfo, DeliveryItem};
+use crate::configured::LiveConfig;
+use crate::journal::{Error, Journal, JournalStorage};
 use crate::mutex::lock;
 use crate::notice::{LeaseNotice, Notices};
 use crate::outcome_log;
@@ -25,7 +25,7 @@ pub(crate) struct Outcomes {
     journal: Mutex<Journal>,
     /// Credit worth giving became free.
     pub(crate) credit: Notify,
-    configured: Arc<Configured>,
+    configured: Arc<LiveConfig>,
     leaving: CancellationToken,
     notices: Notices,
     settles: mpsc::UnboundedSender<v1::SettleRequest>,
@@ -46,12 +46,12 @@ impl Stores for &Outcomes {
 impl Outcomes {
     pub(crate) fn new(
         journal: Journal,
-        configured: Arc<Configured>,
+        configured: Arc<LiveConfig>,
         leaving: CancellationToken,
         notices: Notices,
         settles: mpsc::UnboundedSender<v1::SettleRequest>,
     ) -> Outcomes {
-        let leased = LeasedItems::new(configured.config.fence_after.min(FENCE));
+        let leased = LeasedItems::new(configured.config.fence_after.min(FENCE_TIMEOUT));
         Outcomes {
             leased: Mutex::new(leased),
             journal: Mutex::new(journal),
@@ -72,25 +72,30 @@ impl Outcomes {
     pub(crate) fn admit(&self, item: ItemId) -> bool {
         match outcomes::admit(&mut &*self, item, self.leaving.is_cancelled()) {
             Admission::Admitted => true,
-            Admission::HandedBack(release) => {
-                self.ask(release);
+            Admission::Released(release) => {
+                self.submit(release);
                 false
             }
         }
     }
 
     /// The attempt's results are known: they go to the log, to the journal and to the queue.
-    pub(crate) fn finish(&self, work: Work, results: Vec<v1::RecipientResult>, hop: Option<&Hop>) {
-        count(&results);
+    pub(crate) fn finish(
+        &self,
+        work: DeliveryItem,
+        results: Vec<v1::RecipientResult>,
+        hop: Option<&Hop>,
+    ) {
+        record_metrics(&results);
         outcome_log::log(&work, &results, hop, self.configured.log_addresses());
-        let results = work.request(0, 0, results);
-        self.ask(outcomes::finish(&mut &*self, work.item, results));
+        let results = work.settle_request(0, 0, results);
+        self.submit(outcomes::finish(&mut &*self, work.item, results));
     }
 
     /// Defers an item that was offered to no host.
-    pub(crate) fn defer_untried(&self, work: Work, enhanced: &str, text: &str) {
-        let result = At::default().deferred(enhanced, text);
-        let results = work.all(&v1::RecipientResult {
+    pub(crate) fn defer_untried(&self, work: DeliveryItem, enhanced: &str, text: &str) {
+        let result = AttemptInfo::default().deferred(enhanced, text);
+        let results = work.results_for_all(&v1::RecipientResult {
             never_reached: true,
             ..result
         });
@@ -120,12 +125,14 @@ impl Outcomes {
         let deferral = v1::SettleRequest {
             shard: held.shard,
             item: Some(item.to_wire()),
-            results: crate::reason::complete(held.recipients.iter().map(result).collect()),
+            results: crate::reason::classify_remaining(
+                held.recipients.iter().map(result).collect(),
+            ),
             ..Default::default()
         };
         let stage = held.stage;
         drop(leased);
-        self.ask(match stage {
+        self.submit(match stage {
             Stage::Queued | Stage::Sending => outcomes::finish(&mut &*self, item, deferral),
             Stage::PastDot => outcomes::end_in_doubt(&mut &*self, item),
             Stage::Settling => None,
@@ -135,43 +142,47 @@ impl Outcomes {
     /// Ends all attempts; the node leaves and has cut its connections.
     pub(crate) fn leave(&self) {
         let last = outcomes::leave(&mut &*self);
-        for request in last.handed_back.into_iter().chain(last.in_doubt) {
-            count(&request.results);
-            self.ask(Some(request));
+        for request in last.releases.into_iter().chain(last.in_doubt) {
+            record_metrics(&request.results);
+            self.submit(Some(request));
         }
     }
 
     /// Sends results on their way, and writes them down when a restart could else send the mail again.
     pub(crate) fn send_results(&self, request: v1::SettleRequest) {
-        self.ask(Some(outcomes::write_down(&mut &*self, request)));
+        self.submit(Some(outcomes::journal_results(&mut &*self, request)));
     }
 
     /// The results that a journal held: the shard's lease session waits for them.
-    pub(crate) fn send_first(&self, request: v1::SettleRequest) {
-        self.ask(Some(request));
+    pub(crate) fn send_recovered(&self, request: v1::SettleRequest) {
+        self.submit(Some(request));
     }
 
     /// The queue had an outcome for what it was asked. Gives what it is asked next.
-    pub(crate) fn answered(&self, asked: v1::SettleRequest) -> Option<v1::SettleRequest> {
+    pub(crate) fn handle_settle_response(
+        &self,
+        asked: v1::SettleRequest,
+    ) -> Option<v1::SettleRequest> {
         let shard = asked.shard;
-        match outcomes::answered(&mut &*self, asked) {
-            Next::Again(request) => return Some(*request),
-            Next::Over { first: true } => {
-                self.notices.send(LeaseNotice::SettledFirst(shard));
+        match outcomes::handle_settle_response(&mut &*self, asked) {
+            SettleFollowUp::Resettle(request) => return Some(*request),
+            SettleFollowUp::Over { first: true } => {
+                self.notices
+                    .send(LeaseNotice::RecoveredResultSettled(shard));
             }
-            Next::Over { first: false } => {}
+            SettleFollowUp::Over { first: false } => {}
         }
         None
     }
 
     /// Stops working on an item: hands it back, or, when it is no longer ours, forgets it.
-    pub(crate) fn give_up(&self, item: ItemId, stop: Stop) {
-        self.ask(outcomes::give_up(&mut &*self, item, stop));
+    pub(crate) fn give_up(&self, item: ItemId, stop: StopReason) {
+        self.submit(outcomes::give_up(&mut &*self, item, stop));
     }
 
     /// Hands a grant back: the item counts no attempt and is due at once.
     pub(crate) fn release(&self, shard: u32, item: ItemId, token: u64, session: u64) {
-        self.ask(Some(outcomes::release(shard, item, (token, session))));
+        self.submit(Some(outcomes::release(shard, item, (token, session))));
     }
 
     /// The journal need not know of the item any more.
@@ -180,7 +191,7 @@ impl Outcomes {
     }
 
     /// Settles with the queue until it answers.
-    fn ask(&self, request: Option<v1::SettleRequest>) {
+    fn submit(&self, request: Option<v1::SettleRequest>) {
         if let Some(request) = request {
             // The receiver lives as long as the node.
             let _ = self.settles.send(request);
@@ -188,38 +199,38 @@ impl Outcomes {
     }
 }
 
-impl<M: Medium> outcomes::Journal for Journal<M> {
+impl<M: JournalStorage> outcomes::Journal for Journal<M> {
     type Error = Error;
 
-    fn sent_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Error> {
-        Journal::sent_dot(self, if_lost)
+    fn record_final_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Error> {
+        Journal::record_final_dot(self, if_lost)
     }
 
-    fn knows(&self, item: ItemId) -> bool {
-        Journal::knows(self, item)
+    fn contains_item(&self, item: ItemId) -> bool {
+        Journal::contains_item(self, item)
     }
 
-    fn kept(&self, item: ItemId) -> Option<v1::SettleRequest> {
-        Journal::kept(self, item)
+    fn stored_results(&self, item: ItemId) -> Option<v1::SettleRequest> {
+        Journal::stored_results(self, item)
     }
 
-    fn got(&mut self, results: &v1::SettleRequest) -> Result<(), Error> {
-        Journal::got(self, results)
+    fn record_results(&mut self, results: &v1::SettleRequest) -> Result<(), Error> {
+        Journal::record_results(self, results)
     }
 
-    fn settled(&mut self, item: ItemId) -> Result<(), Error> {
-        Journal::settled(self, item)
+    fn remove_item(&mut self, item: ItemId) -> Result<(), Error> {
+        Journal::remove_item(self, item)
     }
 }
 
 /// The result of an attempt that panicked.
 pub(crate) fn after_panic() -> v1::RecipientResult {
     // RFC 3463 X.3.0: other mail system status.
-    At::default().deferred("4.3.0", "internal error in the delivery node; see its log")
+    AttemptInfo::default().deferred("4.3.0", "internal error in the delivery node; see its log")
 }
 
 /// Counts the results of an attempt.
-fn count(results: &[v1::RecipientResult]) {
+fn record_metrics(results: &[v1::RecipientResult]) {
     let longest = results.iter().map(|result| result.total_ms).max();
     if let Some(ms) = longest {
         metrics::histogram!("postroad_attempt_seconds").record(f64::from(ms) / 1000.0);
@@ -253,9 +264,9 @@ mod tests {
     use crate::Config;
 
     #[tokio::test]
-    async fn a_panic_defers_its_item_and_keeps_the_doubt_after_a_final_dot() {
+    async fn panic_defers_item_and_stays_ambiguous_after_final_dot() {
         let directory = tempfile::tempdir().unwrap();
-        let configured = Arc::new(Configured {
+        let configured = Arc::new(LiveConfig {
             config: Config::new("n", Default::default(), directory.path()),
             catalog: tokio::sync::watch::channel(None).1,
         });
@@ -272,12 +283,12 @@ mod tests {
         for (number, is_past_dot) in [(0, false), (1, true)] {
             let message = mail::Ulid::nil();
             let (item, now) = (ItemId { message, number }, crate::clock::now());
-            node.leased().open(0, 1, now);
-            node.leased().take(item, 0, 1, &handout);
+            node.leased().open_session(0, 1, now);
+            node.leased().accept_handout(item, 0, 1, &handout);
             if is_past_dot {
                 let if_lost = v1::SettleRequest {
                     item: Some(item.to_wire()),
-                    results: vec![At::default().if_lost()],
+                    results: vec![AttemptInfo::default().if_lost()],
                     ..Default::default()
                 };
                 outcomes::pass_dot(&mut &node, item, if_lost, now).unwrap();

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::clock::now;
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::connections::Connections;
 use crate::dispatch::Dispatcher;
 use crate::limits::Limits;
@@ -23,10 +23,10 @@ use crate::lookup::Lookup;
 use crate::next_hop::NextHopQueue;
 use crate::next_hops::NextHops;
 use crate::parking::Parking;
-use crate::site::Sites;
+use crate::site::SiteCache;
 use explain::Explainer;
 use gauges::Gauges;
-use link::{Heard, Stream};
+use link::{LinkEvent, Stream};
 
 /// How often shares are renewed and next hops are looked after.
 const TICK: Duration = Duration::from_millis(250);
@@ -38,7 +38,7 @@ const REPORT_GAP_PER_NODE: Duration = Duration::from_micros(100);
 /// Reports that may be unanswered.
 const UNANSWERED_MAX: usize = 4_096;
 /// The one stream of a local allocator.
-const LOCAL: pacing::StreamId = 1;
+const LOCAL_STREAM_ID: pacing::StreamId = 1;
 
 enum Link {
     Down,
@@ -49,11 +49,11 @@ enum Link {
 
 /// The parts of the node that this task uses.
 pub(crate) struct Parts {
-    pub(crate) configured: Arc<Configured>,
+    pub(crate) configured: Arc<LiveConfig>,
     pub(crate) queue: QueueClient,
     pub(crate) limits: Arc<Limits>,
     pub(crate) next_hops: Arc<NextHops>,
-    pub(crate) sites: Arc<Sites>,
+    pub(crate) sites: Arc<SiteCache>,
     pub(crate) lookup: Arc<Lookup>,
     pub(crate) parking: Arc<Parking>,
     pub(crate) connections: Arc<Connections>,
@@ -65,26 +65,26 @@ struct Pacer {
     link: Link,
     /// Of the last report, and of the last answer.
     sequence: u64,
-    seen: u64,
+    last_response: u64,
     /// When the reports were sent that may still be answered.
     sent: VecDeque<(u64, Instant)>,
     /// Since when a report with sites is unanswered.
-    awaited: Option<Instant>,
+    unanswered_since: Option<Instant>,
     /// The sites of the last report.
     sites: HashMap<u64, Arc<NextHopQueue>>,
     remembered: Vec<v1::Throttle>,
-    explaining: JoinSet<v1::NodeExplanation>,
-    explained: Vec<v1::NodeExplanation>,
+    explanation_tasks: JoinSet<v1::NodeExplanation>,
+    explanations_ready: Vec<v1::NodeExplanation>,
     /// When the next report may go, and whether one is wanted.
-    reports_at: Instant,
-    has_news: bool,
+    next_report_at: Instant,
+    needs_report: bool,
     /// Becomes true when this node knows the pauses.
-    informed: watch::Sender<bool>,
+    pauses_received: watch::Sender<bool>,
 }
 
 /// Runs until it is dropped.
-pub(crate) async fn run(parts: Arc<Parts>, informed: watch::Sender<bool>) {
-    let (to, mut heard) = mpsc::channel(1);
+pub(crate) async fn run(parts: Arc<Parts>, pauses_received: watch::Sender<bool>) {
+    let (to, mut link_events) = mpsc::channel(1);
     let name = parts.configured.config.name.clone();
     // Ends the task with this one.
     let mut following = JoinSet::new();
@@ -93,16 +93,16 @@ pub(crate) async fn run(parts: Arc<Parts>, informed: watch::Sender<bool>) {
         parts: parts.clone(),
         link: Link::Down,
         sequence: 0,
-        seen: 0,
+        last_response: 0,
         sent: VecDeque::new(),
-        awaited: None,
+        unanswered_since: None,
         sites: HashMap::new(),
         remembered: Vec::new(),
-        explaining: JoinSet::new(),
-        explained: Vec::new(),
-        reports_at: now(),
-        has_news: false,
-        informed,
+        explanation_tasks: JoinSet::new(),
+        explanations_ready: Vec::new(),
+        next_report_at: now(),
+        needs_report: false,
+        pauses_received,
     };
     let mut gauges = Gauges::default();
     let mut tick = tokio::time::interval(TICK);
@@ -110,12 +110,12 @@ pub(crate) async fn run(parts: Arc<Parts>, informed: watch::Sender<bool>) {
     loop {
         let wake = pacer.wake();
         tokio::select! {
-            Some(heard) = heard.recv() => pacer.hear(heard),
-            () = parts.limits.news.notified(), if !pacer.has_news => pacer.has_news = true,
+            Some(link_events) = link_events.recv() => pacer.handle_link_event(link_events),
+            () = parts.limits.report_needed.notified(), if !pacer.needs_report => pacer.needs_report = true,
             () = parts.limits.capacity.has_room.notified() => parts.parking.wake_lanes(now()),
-            Some(Ok(explanation)) = pacer.explaining.join_next() => {
-                pacer.explained.push(explanation);
-                pacer.has_news = true;
+            Some(Ok(explanation)) = pacer.explanation_tasks.join_next() => {
+                pacer.explanations_ready.push(explanation);
+                pacer.needs_report = true;
             }
             () = tokio::time::sleep_until(wake.unwrap_or_else(now).into()), if wake.is_some() => {}
             _ = tick.tick() => {
@@ -123,7 +123,7 @@ pub(crate) async fn run(parts: Arc<Parts>, informed: watch::Sender<bool>) {
                 gauges.update(&parts.limits, &parts.next_hops.active, now());
             }
         }
-        if pacer.has_news && now() >= pacer.reports_at {
+        if pacer.needs_report && now() >= pacer.next_report_at {
             pacer.report();
         }
         pacer.allocate_locally();
@@ -138,42 +138,42 @@ impl Pacer {
         };
         local
             .into_iter()
-            .chain(self.has_news.then_some(self.reports_at))
+            .chain(self.needs_report.then_some(self.next_report_at))
             .min()
     }
 
-    fn hear(&mut self, heard: Heard) {
-        match (heard, &self.link) {
-            (Heard::Answer(answer), Link::Up(_)) => self.obey(*answer),
-            (Heard::Up(stream), _) => self.begin(Link::Up(stream)),
-            (Heard::Down, Link::Up(_) | Link::Local(..)) => self.begin(Link::Down),
-            (Heard::TooOld, Link::Down) => {
+    fn handle_link_event(&mut self, link_events: LinkEvent) {
+        match (link_events, &self.link) {
+            (LinkEvent::Answer(answer), Link::Up(_)) => self.apply_response(*answer),
+            (LinkEvent::Up(stream), _) => self.switch_link(Link::Up(stream)),
+            (LinkEvent::Down, Link::Up(_) | Link::Local(..)) => self.switch_link(Link::Down),
+            (LinkEvent::Unsupported, Link::Down) => {
                 tracing::info!(
                     "the queue nodes are too old to share limits out; this node keeps to its part of each limit"
                 );
-                self.begin_locally();
+                self.use_local_allocator();
             }
             _ => {}
         }
     }
 
     /// People's pauses stay as this node last heard them.
-    fn begin_locally(&mut self) {
-        let mut allocator = Allocator::new(*self.informed.borrow(), now());
+    fn use_local_allocator(&mut self) {
+        let mut allocator = Allocator::new(*self.pauses_received.borrow(), now());
         allocator.set_pauses(self.parts.limits.rules().listed_pauses());
-        self.begin(Link::Local(Box::new(allocator), None));
+        self.switch_link(Link::Local(Box::new(allocator), None));
     }
 
     /// Another allocator, or none: it knows nothing of this node.
-    fn begin(&mut self, link: Link) {
+    fn switch_link(&mut self, link: Link) {
         self.sites.values().for_each(|next_hop| next_hop.detach());
         // The stream was opened with an empty report.
-        (self.link, self.sequence, self.seen) = (link, link::FIRST_REPORT, 0);
+        (self.link, self.sequence, self.last_response) = (link, link::FIRST_REPORT, 0);
         self.sent.clear();
-        self.explaining.abort_all();
-        self.explained.clear();
-        self.remembered = self.parts.limits.rules().remembered(now());
-        (self.awaited, self.has_news) = (None, true);
+        self.explanation_tasks.abort_all();
+        self.explanations_ready.clear();
+        self.remembered = self.parts.limits.rules().current_throttles(now());
+        (self.unanswered_since, self.needs_report) = (None, true);
     }
 
     fn tick(&mut self) {
@@ -181,25 +181,25 @@ impl Pacer {
         let rules = parts.limits.rules();
         if rules.is_stale(now) {
             parts.limits.change(|rules| rules.expire(now));
-            parts.next_hops.after_pauses(rules.pauses());
+            parts.next_hops.retry_after_unpause(rules.pauses());
         }
         if matches!(self.link, Link::Up(_))
             && self
-                .awaited
+                .unanswered_since
                 .is_some_and(|since| now >= since + SHARE_LIFETIME)
         {
             tracing::warn!(
                 "the control group's leader does not renew this node's shares of limits; limited mail waits"
             );
-            self.begin(Link::Down);
+            self.switch_link(Link::Down);
         }
-        parts.dispatcher.look_after(now);
-        self.has_news |= !self.sites.is_empty();
+        parts.dispatcher.maintain(now);
+        self.needs_report |= !self.sites.is_empty();
     }
 
     fn report(&mut self) {
         let now = now();
-        self.has_news = false;
+        self.needs_report = false;
         let had_sites = !std::mem::take(&mut self.sites).is_empty();
         let mut sites = Vec::new();
         for next_hop in self.parts.next_hops.active.all() {
@@ -214,32 +214,37 @@ impl Pacer {
             false => REPORT_GAP_UNMETERED,
         };
         let gap = gap + REPORT_GAP_PER_NODE * self.parts.limits.nodes();
-        self.reports_at = now + gap + REPORT_GAP_PER_SITE * sites.len() as u32;
+        self.next_report_at = now + gap + REPORT_GAP_PER_SITE * sites.len() as u32;
         if matches!(self.link, Link::Down) {
             return;
         }
         let report = v1::ShareReport {
             node: self.parts.configured.config.name.clone(),
             sequence: self.sequence + 1,
-            seen: self.seen,
+            seen: self.last_response,
             signals: self.parts.limits.take_signals(),
             remembered: std::mem::take(&mut self.remembered),
             // One at a time: each may have a megabyte.
-            explanations: self.explained.pop().into_iter().collect(),
+            explanations: self.explanations_ready.pop().into_iter().collect(),
             sites,
         };
-        self.has_news = !self.explained.is_empty();
+        self.needs_report = !self.explanations_ready.is_empty();
         let says = report.signals.len() + report.remembered.len() + report.explanations.len();
-        if report.sites.is_empty() && !had_sites && says == 0 && self.seen > 0 {
+        if report.sites.is_empty() && !had_sites && says == 0 && self.last_response > 0 {
             return;
         }
         self.sequence += 1;
         self.sent.push_back((self.sequence, now));
-        self.awaited = (!report.sites.is_empty()).then(|| self.awaited.unwrap_or(now));
+        self.unanswered_since =
+            (!report.sites.is_empty()).then(|| self.unanswered_since.unwrap_or(now));
         let is_sent = match &mut self.link {
             Link::Up(stream) => self.sent.len() <= UNANSWERED_MAX && stream.send(report),
             Link::Local(allocator, wake) => {
-                allocator.report(LOCAL, divided(report, self.parts.limits.nodes()), now);
+                allocator.report(
+                    LOCAL_STREAM_ID,
+                    divide_limits(report, self.parts.limits.nodes()),
+                    now,
+                );
                 *wake = Some(now);
                 true
             }
@@ -247,7 +252,7 @@ impl Pacer {
         };
         // Reports build on each other.
         if !is_sent {
-            self.begin(Link::Down);
+            self.switch_link(Link::Down);
         }
     }
 
@@ -260,27 +265,27 @@ impl Pacer {
             let out = allocator.run(true, now);
             *wake = out.wake;
             if !out.expired.is_empty() {
-                return self.begin_locally();
+                return self.use_local_allocator();
             }
             out.answers
                 .into_iter()
-                .for_each(|(_, answer)| self.obey(answer));
+                .for_each(|(_, answer)| self.apply_response(answer));
         }
     }
 
-    fn obey(&mut self, answer: v1::ShareAnswer) {
+    fn apply_response(&mut self, answer: v1::ShareAnswer) {
         let (parts, now) = (self.parts.clone(), now());
-        self.seen = answer.number;
+        self.last_response = answer.number;
         if let Some(restrictions) = answer.restrictions {
             let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
             let unix_ms = since.map_or(0, |since| since.as_millis() as u64);
             let pauses = parts.limits.rules().pauses();
             parts
                 .limits
-                .change(|rules| rules.restrict(restrictions, now, unix_ms));
-            parts.next_hops.after_pauses(pauses);
-            parts.dispatcher.look_after(now);
-            self.informed.send_replace(true);
+                .change(|rules| rules.apply_restrictions(restrictions, now, unix_ms));
+            parts.next_hops.retry_after_unpause(pauses);
+            parts.dispatcher.maintain(now);
+            self.pauses_received.send_replace(true);
         }
         for question in answer.questions {
             let explainer = Explainer {
@@ -290,7 +295,8 @@ impl Pacer {
                 sites: parts.sites.clone(),
                 lookup: parts.lookup.clone(),
             };
-            self.explaining.spawn(explain::answer(explainer, question));
+            self.explanation_tasks
+                .spawn(explain::answer(explainer, question));
         }
         while self
             .sent
@@ -304,23 +310,23 @@ impl Pacer {
         else {
             return;
         };
-        self.awaited = None;
+        self.unanswered_since = None;
         for share in answer.sites {
             if let Some(next_hop) = self.sites.get(&share.site) {
                 next_hop.apply(share, *sent, now);
-                (0..next_hop.kick(now)).for_each(|_| parts.connections.start(next_hop));
+                (0..next_hop.wake_connections(now)).for_each(|_| parts.connections.start(next_hop));
             }
         }
     }
 }
 
 /// A report with one node's part of each limit. Each node keeps one connection at least.
-fn divided(mut report: v1::ShareReport, nodes: u32) -> v1::ShareReport {
+fn divide_limits(mut report: v1::ShareReport, nodes: u32) -> v1::ShareReport {
     for site in report.sites.iter_mut().filter(|_| nodes > 1) {
         let of_tenants = site.flows.iter_mut().filter_map(|flow| flow.limit.as_mut());
         for limit in site.limits.iter_mut().chain(of_tenants) {
             let part = |all: u32| (all / nodes).max(all.min(1));
-            limit.per_hour = pacing::hourly(limit).map_or(0, part);
+            limit.per_hour = pacing::hourly_rate(limit).map_or(0, part);
             (limit.connections, limit.per_second, limit.per_minute) =
                 (part(limit.connections), 0, 0);
         }

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lease::{Lane, Pause, Stop, Why};
+use lease::{Lane, Pause, PauseCause, StopReason};
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::limits::{Flow, Limits, Provider};
 use crate::mutex::lock;
@@ -14,7 +14,7 @@ use crate::notice::{LeaseNotice, Notices};
 use crate::outcomes::Outcomes;
 
 /// How long the queue keeps a lane parked that this node does not wake. Then its mail comes once more.
-const PARKED_FOR: Duration = Duration::from_secs(600);
+const PARK_DURATION: Duration = Duration::from_secs(600);
 
 /// See the module.
 pub(crate) struct Parking {
@@ -36,12 +36,12 @@ impl Parking {
     }
 
     /// Parks an item that a person has paused whichever way it goes, and gives any other back.
-    pub(crate) fn unless_paused(&self, work: Work) -> Option<Work> {
+    pub(crate) fn park_if_paused(&self, work: DeliveryItem) -> Option<DeliveryItem> {
         let mail = (work.destination(), work.tenant(), work.class());
         let Some(pause) = self.limits.rules().lane_pause(mail, now()) else {
             return Some(work);
         };
-        let everybody = self.limits.everybody();
+        let everybody = self.limits.all_providers();
         let flow = everybody.flow(work.tenant(), work.class());
         self.park_lane(work, flow, everybody.clone(), pause.text);
         None
@@ -55,7 +55,7 @@ impl Parking {
             provider,
             pause,
         } = surplus;
-        let Some(work) = self.unless_paused(work) else {
+        let Some(work) = self.park_if_paused(work) else {
             return;
         };
         let is_wide = !Arc::ptr_eq(&provider, &next_hop.provider);
@@ -73,17 +73,23 @@ impl Parking {
         // Other mail of the lane may go another way, and must not wait for this one.
         let is_routed = self.limits.rules().is_routed_by_sender(work.tenant());
         if is_routed && !is_wide && !next_hop.via.smart_hosts().is_empty() {
-            next_hop.hold(&work);
+            next_hop.track_unattempted(&work);
             // RFC 3463 X.4.5: mail system congestion.
             return self.outcomes.defer_untried(work, "4.4.5", &text);
         }
         let (lane, backlog) = ((work.shard, work.destination()), work.handout.backlog + 1);
-        provider.note_backlog(lane, backlog, Some(PARKED_FOR), now());
+        provider.note_backlog(lane, backlog, Some(PARK_DURATION), now());
         self.park_lane(work, flow, provider, text);
     }
 
     /// Hands an item back, and has the queue keep the rest of its lane.
-    fn park_lane(&self, work: Work, flow: Arc<Flow>, provider: Arc<Provider>, text: String) {
+    fn park_lane(
+        &self,
+        work: DeliveryItem,
+        flow: Arc<Flow>,
+        provider: Arc<Provider>,
+        text: String,
+    ) {
         let lane = Lane {
             shard: work.shard,
             destination: work.destination().into(),
@@ -96,13 +102,13 @@ impl Parking {
             parked.push((flow, provider));
         }
         let pause = Pause {
-            time: PARKED_FOR,
-            why: Why::Asked,
+            duration: PARK_DURATION,
+            cause: PauseCause::Asked,
             text: text.into(),
         };
         self.notices.send(LeaseNotice::Park(lane, Some(pause)));
         drop(parked);
-        self.outcomes.give_up(work.item, Stop::Fenced);
+        self.outcomes.give_up(work.item, StopReason::Fenced);
     }
 
     /// Wakes lanes of the flows that have room and are not paused.
@@ -111,7 +117,7 @@ impl Parking {
         lock(&self.parked).retain(|(flow, provider)| {
             let may = |destination: &str| {
                 let mail = (destination, &*flow.tenant, &*flow.class);
-                rules.closing(provider, mail, now).is_none()
+                rules.blocking_pause(provider, mail, now).is_none()
             };
             if may("") {
                 let lanes = flow.wake(|lane| may(&lane.destination), now);
@@ -122,9 +128,9 @@ impl Parking {
     }
 
     /// Wakes the lanes whose mail goes another way from now on.
-    pub(crate) fn wake_moved(&self, is_moved: impl Fn(&Lane) -> bool) {
+    pub(crate) fn wake_rerouted(&self, is_moved: impl Fn(&Lane) -> bool) {
         lock(&self.parked).retain(|(flow, provider)| {
-            self.wake(provider, flow.wake_chosen(&is_moved));
+            self.wake(provider, flow.wake_matching(&is_moved));
             flow.has_parked()
         });
     }

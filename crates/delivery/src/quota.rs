@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use lease::{Pause, Why};
+use lease::{Pause, PauseCause};
 use proto::QueueClient;
 use proto::v1::{ReserveRecipientsRequest, ReserveRecipientsResponse};
 use resource::SmartHost;
@@ -16,15 +16,15 @@ use crate::mutex::lock;
 
 /// A node reserves this fraction of a day's recipients at once. It may let thirty such portions expire in a day, 1.5 % of the limit; accounts
 /// with a small limit are counted exactly.
-const PORTIONS: u32 = 2_000;
+const RESERVATION_DIVISOR: u32 = 2_000;
 /// What was reserved is used within this time, or counts as used.
-const KEPT_FOR: Duration = Duration::from_secs(50 * 60);
+const RESERVATION_TTL: Duration = Duration::from_secs(50 * 60);
 /// While the queue cannot be asked, it is asked again so often.
-const ASK_AGAIN: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest that mail waits before the queue is asked again.
-const CLOSED_MAX: Duration = Duration::from_secs(3600);
+const EXHAUSTED_RECHECK_MAX: Duration = Duration::from_secs(3600);
 /// Octets of an account's name: enough that no two have the same.
-const NAME_OCTETS: usize = 16;
+const NAME_HASH_BYTES: usize = 16;
 
 /// What a smart host takes of one account in a day.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,7 +37,7 @@ pub(crate) struct Quota {
 impl Quota {
     /// `None`: it takes any number. The same login at the same host is one account, whatever the port.
     /// Without a login, the pool and each tenant count separately.
-    pub(crate) fn of(host: &SmartHost) -> Option<Quota> {
+    pub(crate) fn for_host(host: &SmartHost) -> Option<Quota> {
         let recipients = host.limits.recipients_per_day?;
         let login = host.login.as_ref();
         let credential = login.map_or("", |login| &*login.credential);
@@ -45,7 +45,7 @@ impl Quota {
         let username = username.or(host.limits_scope()).unwrap_or_default();
         let account = format!("{}\0{credential}\0{username}", host.target.host);
         let name = sha256(account.as_bytes());
-        let name: String = name[..NAME_OCTETS]
+        let name: String = name[..NAME_HASH_BYTES]
             .iter()
             .map(|octet| format!("{octet:02x}"))
             .collect();
@@ -62,14 +62,17 @@ struct Account {
     /// Reserved, and not used yet.
     left: u32,
     /// When the last of these were.
-    reserved: Option<Instant>,
+    reserved_at: Option<Instant>,
     /// Until when there are no more, and why.
-    closed: Option<(Instant, Arc<str>)>,
+    exhausted: Option<(Instant, Arc<str>)>,
 }
 
 impl Account {
     fn take(&mut self, wanted: u32, now: Instant) -> u32 {
-        if self.reserved.is_none_or(|at| now >= at + KEPT_FOR) {
+        if self
+            .reserved_at
+            .is_none_or(|at| now >= at + RESERVATION_TTL)
+        {
             self.left = 0;
         }
         let taken = wanted.min(self.left);
@@ -84,18 +87,18 @@ pub(crate) struct Quotas {
     /// The limit is part of the key, so a raised limit counts at once.
     accounts: Mutex<HashMap<Quota, Account>>,
     /// Held while the queue is asked: of several connections that wait one asks for all.
-    asking: tokio::sync::Mutex<()>,
+    reservation_lock: tokio::sync::Mutex<()>,
 }
 
 impl Quotas {
     /// Up to `wanted` recipients; 0: the account is closed, and its mail waits.
     pub(crate) async fn take(&self, quota: &Quota, wanted: u32, queue: &QueueClient) -> u32 {
-        let mut taken = self.take_at_hand(quota, wanted);
+        let mut taken = self.take_reserved(quota, wanted);
         if taken == wanted {
             return taken;
         }
-        let _turn = self.asking.lock().await;
-        taken += self.take_at_hand(quota, wanted - taken);
+        let _turn = self.reservation_lock.lock().await;
+        taken += self.take_reserved(quota, wanted - taken);
         if taken == wanted || self.closed(quota).is_some() {
             return taken;
         }
@@ -103,7 +106,7 @@ impl Quotas {
         let asked = queue.reserve_recipients(ReserveRecipientsRequest {
             account: quota.account.to_string(),
             limit: quota.recipients,
-            wanted: wanted.max(quota.recipients / PORTIONS),
+            wanted: wanted.max(quota.recipients / RESERVATION_DIVISOR),
         });
         let answer = asked.await.map_err(|error| error.to_string());
         if let Err(error) = &answer {
@@ -114,22 +117,22 @@ impl Quotas {
         }
         let mut accounts = lock(&self.accounts);
         let account = accounts.entry(quota.clone()).or_default();
-        take_answer(account, quota.recipients, answer, now(), unix_ms());
+        apply_reservation(account, quota.recipients, answer, now(), unix_ms());
         taken + account.take(wanted, now())
     }
 
-    fn take_at_hand(&self, quota: &Quota, wanted: u32) -> u32 {
+    fn take_reserved(&self, quota: &Quota, wanted: u32) -> u32 {
         let mut accounts = lock(&self.accounts);
         let account = accounts.get_mut(quota);
         account.map_or(0, |account| account.take(wanted, now()))
     }
 
     /// The host did not accept these recipients, so they do not count.
-    pub(crate) fn give_back(&self, quota: &Quota, recipients: u32) {
+    pub(crate) fn refund(&self, quota: &Quota, recipients: u32) {
         if let Some(account) = lock(&self.accounts).get_mut(quota) {
             account.left = account.left.saturating_add(recipients);
             if recipients > 0 {
-                account.closed = None;
+                account.exhausted = None;
             }
         }
     }
@@ -137,50 +140,50 @@ impl Quotas {
     /// For how long there are no more recipients, and why.
     pub(crate) fn closed(&self, quota: &Quota) -> Option<Pause> {
         let accounts = lock(&self.accounts);
-        let (until, why) = accounts.get(quota)?.closed.as_ref()?;
+        let (until, why) = accounts.get(quota)?.exhausted.as_ref()?;
         let time = until.checked_duration_since(now())?;
         (!time.is_zero()).then(|| Pause {
-            time,
-            why: Why::Asked,
+            duration: time,
+            cause: PauseCause::Asked,
             text: why.clone(),
         })
     }
 }
 
-fn take_answer(
+fn apply_reservation(
     account: &mut Account,
     limit: u32,
     answer: Result<ReserveRecipientsResponse, String>,
     now: Instant,
     unix_ms: u64,
 ) {
-    account.closed = match answer {
+    account.exhausted = match answer {
         Ok(answer) if answer.granted > 0 => {
             // What is older counts no longer than this.
             account.left += answer.granted;
-            account.reserved = Some(now);
+            account.reserved_at = Some(now);
             None
         }
         Ok(answer) => {
             let time = Duration::from_millis(answer.more_at_ms.saturating_sub(unix_ms));
             let text = format!(
                 "the {limit} recipients a day that the smart host takes (limits.recipientsPerDay) are used up; more mail goes from {} on",
-                clock(answer.more_at_ms)
+                format_utc_time(answer.more_at_ms)
             );
-            Some((now + time.min(CLOSED_MAX), text.into()))
+            Some((now + time.min(EXHAUSTED_RECHECK_MAX), text.into()))
         }
         Err(error) => {
             let text = format!(
                 "the smart host takes a limited number of recipients a day (limits.recipientsPerDay), and the queue cannot count them: \
                  {error}"
             );
-            Some((now + ASK_AGAIN, text.into()))
+            Some((now + RETRY_INTERVAL, text.into()))
         }
     };
 }
 
 /// `14:00 UTC`.
-fn clock(unix_ms: u64) -> String {
+fn format_utc_time(unix_ms: u64) -> String {
     let minutes = unix_ms / 60_000;
     format!("{:02}:{:02} UTC", minutes / 60 % 24, minutes % 60)
 }
@@ -197,7 +200,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn what_was_reserved_is_used_soon_or_not_at_all() {
+    fn unused_reservation_expires() {
         let now = Instant::now();
         let granted = |granted| {
             Ok(ReserveRecipientsResponse {
@@ -207,14 +210,14 @@ mod tests {
         };
         let mut account = Account::default();
         assert_eq!(account.take(1, now), 0);
-        take_answer(&mut account, 1_000, granted(10), now, 0);
+        apply_reservation(&mut account, 1_000, granted(10), now, 0);
         assert_eq!((account.take(4, now), account.take(9, now)), (4, 6));
-        take_answer(&mut account, 1_000, granted(10), now, 0);
+        apply_reservation(&mut account, 1_000, granted(10), now, 0);
         assert_eq!(account.take(4, now + HOUR), 0);
     }
 
     #[test]
-    fn a_used_up_day_says_until_when() {
+    fn exhausted_quota_reports_reset_time() {
         let (now, unix_ms) = (Instant::now(), 20_000 * 86_400_000);
         let mut account = Account::default();
         for (hours, waits) in [(2, HOUR), (0, Duration::ZERO)] {
@@ -222,8 +225,8 @@ mod tests {
                 more_at_ms: unix_ms + hours * 3_600_000,
                 ..Default::default()
             };
-            take_answer(&mut account, 500, Ok(answer), now, unix_ms);
-            let (until, why) = account.closed.clone().expect("it is closed");
+            apply_reservation(&mut account, 500, Ok(answer), now, unix_ms);
+            let (until, why) = account.exhausted.clone().expect("it is closed");
             assert_eq!(until - now, waits);
             let says = format!(
                 "the 500 recipients a day that the smart host takes (limits.recipientsPerDay) are used up; more mail goes from 0{hours}:00 UTC on"
@@ -259,14 +262,14 @@ mod tests {
             recipient_domains: Default::default(),
             owner: None,
         };
-        let of = |name, port, credential| Quota::of(&host(name, port, credential)).unwrap();
+        let of = |name, port, credential| Quota::for_host(&host(name, port, credential)).unwrap();
         let own = of("smtp.test", 587, "shop/a");
         assert_eq!(own, of("smtp.test", 465, "shop/a"));
         assert_ne!(own, of("smtp.test", 587, "shop/b"));
         assert_ne!(own, of("other.test", 587, "shop/a"));
-        assert_eq!(own.account.len(), 2 * NAME_OCTETS);
+        assert_eq!(own.account.len(), 2 * NAME_HASH_BYTES);
         let without_login = |owner: Option<&str>| {
-            Quota::of(&SmartHost {
+            Quota::for_host(&SmartHost {
                 login: None,
                 owner: owner.map(Into::into),
                 ..host("smtp.test", 25, "")

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 
 use mail::Mailbox;
 use proto::v1;
-use resource::{CAUGHT_TENANT_PREFIX, Catalog, Reach, Target};
+use resource::{CAUGHT_TENANT_PREFIX, Catalog, RecipientDisposition, Target};
 
-use crate::attempt::{At, TEXT_BYTES_MAX, Work};
+use crate::attempt::{AttemptInfo, DeliveryItem, TEXT_BYTES_MAX};
 use crate::route::Hop;
 
 /// The address that replaces some recipients in an attempt.
@@ -33,22 +33,22 @@ pub(crate) fn annotate(
 
 /// What becomes of an item.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Reached {
+pub(crate) enum RestrictedRoute {
     /// What is left of it goes to its destination.
     Destination,
     /// It goes to an address of this domain, which stands in the place of its recipients.
-    Elsewhere(String),
+    Redirected(String),
     /// What is left of it goes to this inbox server.
     Inbox(Target),
     /// Nobody gets it.
     Nobody(Vec<v1::RecipientResult>),
 }
 
-fn reach(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> Reach {
+fn reach(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> RecipientDisposition {
     match Mailbox::parse(&recipient.address, true) {
-        Ok(address) => catalog.reach(&address),
+        Ok(address) => catalog.recipient_disposition(&address),
         // It cannot be sent to anybody, which is said where that is tried.
-        Err(_) => Reach::Open,
+        Err(_) => RecipientDisposition::Open,
     }
 }
 
@@ -60,39 +60,44 @@ pub(crate) fn is_inbox(catalog: &Catalog, hop: &Hop) -> bool {
 /// The header field that must come first for this hop, which is empty except for the inbox.
 ///
 /// `None`: the item must not be sent there. It was routed before `delivery.catch` changed.
-pub(crate) fn first_field(catalog: &Catalog, hop: &Hop, work: &Work) -> Option<Vec<u8>> {
+pub(crate) fn first_field(catalog: &Catalog, hop: &Hop, work: &DeliveryItem) -> Option<Vec<u8>> {
     if is_inbox(catalog, hop) {
         return Some(format!("{CAUGHT_TENANT_PREFIX}{}\r\n", work.tenant()).into_bytes());
     }
     let mut recipients = work.handout.recipients.iter();
-    let is_caught =
-        catalog.inbox().is_some() && recipients.any(|one| reach(catalog, one) == Reach::Caught);
+    let is_caught = catalog.inbox().is_some()
+        && recipients.any(|one| reach(catalog, one) == RecipientDisposition::Caught);
     (!is_caught).then(Vec::new)
 }
 
 /// Takes out of an item whom this relay may not deliver to.
-pub(crate) fn within(catalog: &Catalog, work: &mut Work) -> Reached {
+pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> RestrictedRoute {
     let recipients = &work.handout.recipients;
-    let each: Vec<(u32, Reach)> = recipients
+    let each: Vec<(u32, RecipientDisposition)> = recipients
         .iter()
         .map(|one| (one.recipient, reach(catalog, one)))
         .collect();
-    if each.iter().all(|(_, reach)| *reach == Reach::Open) {
-        return Reached::Destination;
+    if each
+        .iter()
+        .all(|(_, reach)| *reach == RecipientDisposition::Open)
+    {
+        return RestrictedRoute::Destination;
     }
     // An attempt has one next hop, so allowed and redirected recipients take turns: neither group waits until the other is delivered.
-    let any_allowed = each.iter().any(|(_, reach)| *reach == Reach::Open);
+    let any_allowed = each
+        .iter()
+        .any(|(_, reach)| *reach == RecipientDisposition::Open);
     let is_odd_turn = work.handout.attempts.wrapping_add(work.handout.unreached) % 2 == 1;
     let redirect = each.iter().find_map(|(_, reach)| match reach {
-        Reach::Redirected(to) if is_odd_turn || !any_allowed => Some(to.to_string()),
+        RecipientDisposition::Redirected(to) if is_odd_turn || !any_allowed => Some(to.to_string()),
         _ => None,
     });
     let inbox = catalog.inbox().filter(|_| is_odd_turn || !any_allowed);
-    let goes = |reach: &Reach| match reach {
-        Reach::Open => redirect.is_none() && inbox.is_none(),
-        Reach::Caught => inbox.is_some(),
-        Reach::Redirected(_) => redirect.is_some(),
-        Reach::Closed => false,
+    let goes = |reach: &RecipientDisposition| match reach {
+        RecipientDisposition::Open => redirect.is_none() && inbox.is_none(),
+        RecipientDisposition::Caught => inbox.is_some(),
+        RecipientDisposition::Redirected(_) => redirect.is_some(),
+        RecipientDisposition::Bounce => false,
     };
     let open: HashSet<u32> = each
         .iter()
@@ -100,10 +105,11 @@ pub(crate) fn within(catalog: &Catalog, work: &mut Work) -> Reached {
         .map(|(n, _)| *n)
         .collect();
     let text = "allowed and redirected recipients take turns; this one waits for the next attempt";
-    let mut results = work.all(&At::default().deferred("4.3.0", text));
+    let mut results = work.results_for_all(&AttemptInfo::default().deferred("4.3.0", text));
     for result in &mut results {
-        let closed =
-            |(number, reach): &(u32, Reach)| *number == result.recipient && *reach == Reach::Closed;
+        let closed = |(number, reach): &(u32, RecipientDisposition)| {
+            *number == result.recipient && *reach == RecipientDisposition::Bounce
+        };
         if each.iter().any(closed) {
             result.set_verdict(v1::Verdict::Failed);
             // RFC 3463 X.7.1: delivery not authorized.
@@ -112,14 +118,14 @@ pub(crate) fn within(catalog: &Catalog, work: &mut Work) -> Reached {
         }
     }
     if open.is_empty() {
-        return Reached::Nobody(results);
+        return RestrictedRoute::Nobody(results);
     }
-    work.keep(&open, &results);
+    work.retain_pending(&open, &results);
     if let Some(inbox) = inbox {
-        return Reached::Inbox(inbox.clone());
+        return RestrictedRoute::Inbox(inbox.clone());
     }
     let Some(to) = redirect else {
-        return Reached::Destination;
+        return RestrictedRoute::Destination;
     };
     for recipient in &mut work.handout.recipients {
         recipient.address.clone_from(&to);
@@ -128,12 +134,12 @@ pub(crate) fn within(catalog: &Catalog, work: &mut Work) -> Reached {
     let mut numbers = work.handout.recipients.iter().map(|one| one.recipient);
     let first: HashSet<u32> = numbers.next().into_iter().collect();
     work.merged = numbers.collect();
-    work.keep(&first, &results);
+    work.retain_pending(&first, &results);
     let (_, domain) = to.rsplit_once('@').unwrap_or_default();
     let domain = domain.to_owned();
     work.redirect = Some(Redirect {
         to,
         recipients: open,
     });
-    Reached::Elsewhere(domain)
+    RestrictedRoute::Redirected(domain)
 }

@@ -3,22 +3,22 @@
 use events::Reason;
 use mail::{EnhancedCode, Reply};
 use proto::v1;
-use smtp::client::{About, NextHop, RecipientOutcome, Stage, Verdict, reason_of};
+use smtp::client::{FailureScope, NextHop, RecipientOutcome, Stage, Verdict, reason_from_reply};
 
 /// The class of a host's refusal in a transaction with so many `recipients`; 0 if it refused nothing.
-pub(crate) fn of_outcome(outcome: &RecipientOutcome, recipients: usize) -> u32 {
+pub(crate) fn classify_outcome(outcome: &RecipientOutcome, recipients: usize) -> u32 {
     let refusal = outcome
         .reply
         .as_ref()
         .filter(|_| outcome.verdict != Verdict::Delivered);
     let Some(reply) = refusal else { return 0 };
     // The rows that apply only to declared hosts are all about the setup.
-    let hop = if outcome.about == About::Setup {
+    let hop = if outcome.scope == FailureScope::Setup {
         NextHop::Declared
     } else {
         NextHop::Mx
     };
-    match reason_of(reply, outcome.stage, hop) {
+    match reason_from_reply(reply, outcome.stage, hop) {
         // The reply does not say which recipient is unknown, and the others must not be suppressed.
         Reason::UnknownRecipient if outcome.stage != Stage::Rcpt && recipients > 1 => {
             Reason::Other as u32
@@ -28,7 +28,9 @@ pub(crate) fn of_outcome(outcome: &RecipientOutcome, recipients: usize) -> u32 {
 }
 
 /// Gives a class to the remaining failures: refused sessions, and what this node decided itself.
-pub(crate) fn complete(mut results: Vec<v1::RecipientResult>) -> Vec<v1::RecipientResult> {
+pub(crate) fn classify_remaining(
+    mut results: Vec<v1::RecipientResult>,
+) -> Vec<v1::RecipientResult> {
     for result in &mut results {
         if result.reason == 0 && !result.suppressed && result.verdict() != v1::Verdict::Delivered {
             result.reason = outside_transaction(result) as u32;
@@ -45,7 +47,7 @@ fn outside_transaction(result: &v1::RecipientResult) -> Reason {
             enhanced,
             text: result.text.clone().into(),
         };
-        return reason_of(&reply, Stage::Greeting, NextHop::Mx);
+        return reason_from_reply(&reply, Stage::Greeting, NextHop::Mx);
     }
     match enhanced.map(|code| (code.class, code.subject, code.detail)) {
         Some((_, 1, 2 | 10) | (5, 4, 4)) => Reason::UnknownDomain,

@@ -8,7 +8,7 @@ use dns::{AddressAnswer, MxAnswer, MxHost, Resolver};
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use resource::{Dane, Host, SmartHost, SmartHostLimits, Target};
-use tls_policy::Demand;
+use tls_policy::TlsRequirement;
 
 use crate::quota::Quota;
 use crate::route::{self, Hop, NoRoute, Route};
@@ -96,7 +96,7 @@ impl fmt::Display for RouteKey {
 
 /// Where mail of ours would come back to this relay.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Own {
+pub(crate) struct OwnIdentity {
     /// What its nodes are called, lower case.
     pub(crate) names: Vec<String>,
     /// Where its nodes listen, whatever the port.
@@ -105,9 +105,9 @@ pub(crate) struct Own {
     pub(crate) listen: Vec<SocketAddr>,
 }
 
-impl Own {
+impl OwnIdentity {
     /// A connection to this address and port would end at this relay.
-    fn is(&self, ip: IpAddr, port: u16) -> bool {
+    fn matches(&self, ip: IpAddr, port: u16) -> bool {
         let ip = ip.to_canonical();
         let here = |at: &SocketAddr| {
             at.port() == port && (at.ip() == ip || at.ip().is_unspecified() && is_local(ip))
@@ -122,7 +122,7 @@ fn is_local(ip: IpAddr) -> bool {
 }
 
 /// What the DNS says of a next hop.
-pub(crate) enum Found {
+pub(crate) enum Resolution {
     Route(Route),
     /// This domain has hosts, and so a site.
     Site(String),
@@ -144,39 +144,43 @@ pub(crate) async fn mx(resolver: &Resolver, domain: &str, dane: Dane) -> (MxAnsw
 pub(crate) async fn hops(
     via: &RouteKey,
     resolver: &Resolver,
-    own: &Own,
+    own: &OwnIdentity,
     port: u16,
     ipv4_only: bool,
     dane: Dane,
-) -> Result<Found, NoRoute> {
-    let usable = |host: &str, ips| family::usable(host, ips, ipv4_only, |ip| own.is(ip, port));
+) -> Result<Resolution, NoRoute> {
+    let usable = |host: &str, ips| {
+        family::usable_addresses(host, ips, ipv4_only, |ip| own.matches(ip, port))
+    };
     let route = match via {
         RouteKey::Mx(destination) => match route::literal(destination) {
             Some(ip) => {
                 usable(destination, vec![ip]).map_err(NoRoute::temporary)?;
-                route::to_literal(destination, ip, port, |ip| own.is(ip, port))
+                route::to_literal(destination, ip, port, |ip| own.matches(ip, port))
             }
             None => match mx(resolver, destination, dane).await.0 {
-                MxAnswer::Hosts(_) | MxAnswer::NoMx => return Ok(Found::Site(destination.clone())),
+                MxAnswer::Hosts(_) | MxAnswer::NoMx => {
+                    return Ok(Resolution::Site(destination.clone()));
+                }
                 // No other answer names a host: this gives the reason.
                 answer => route::hosts(destination, answer, &own.names, &mut rand::rng())
-                    .map(|_| Route::of(Vec::new())),
+                    .map(|_| Route::from_hosts(Vec::new())),
             },
         },
-        RouteKey::Site(site) => by_mx(site, resolver, own, port, usable).await,
+        RouteKey::Site(site) => resolve_mx_hosts(site, resolver, own, port, usable).await,
         RouteKey::Fixed(targets) => {
             let hosts: Vec<_> = targets.iter().cloned().map(without_login).collect();
-            fixed(&hosts, false, resolver, usable).await
+            resolve_configured(&hosts, false, resolver, usable).await
         }
-        RouteKey::SmartHosts(hosts) => fixed(hosts, true, resolver, usable).await,
+        RouteKey::SmartHosts(hosts) => resolve_configured(hosts, true, resolver, usable).await,
     };
-    route.map(Found::Route)
+    route.map(Resolution::Route)
 }
 
-async fn by_mx(
+async fn resolve_mx_hosts(
     site: &Site,
     resolver: &Resolver,
-    own: &Own,
+    own: &OwnIdentity,
     port: u16,
     usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, String>,
 ) -> Result<Route, NoRoute> {
@@ -186,14 +190,14 @@ async fn by_mx(
     let cut = hosts.len() > HOSTS_MAX;
     hosts.truncate(HOSTS_MAX);
     let ask = |host: MxHost| async {
-        let answer = match route::address_in(&host.host) {
+        let answer = match route::parse_mx_address(&host.host) {
             Some(ip) => AddressAnswer::Found(vec![ip]),
             None => resolver.addresses(&host.host).await,
         };
         let answer = match answer {
             AddressAnswer::Found(ips) => match usable(&host.host, ips) {
                 Ok(ips) => AddressAnswer::Found(ips),
-                Err(why) => AddressAnswer::TempFail(why),
+                Err(reason) => AddressAnswer::TempFail(reason),
             },
             answer => answer,
         };
@@ -205,7 +209,7 @@ async fn by_mx(
         .collect::<FuturesOrdered<_>>()
         .collect()
         .await;
-    let is_own = |ip| own.is(ip, port);
+    let is_own = |ip| own.matches(ip, port);
     let excluded = exclude(site, &mut found, is_own);
     let route = route::hops(domain, found, port, backup, cut, is_own);
     let mut route = route.map_err(|no| match excluded.contains(&no.text) {
@@ -230,8 +234,8 @@ fn exclude(
         let demand = site.demand(&mx.host);
         let is_ours =
             matches!(answer, AddressAnswer::Found(ips) if ips.iter().any(|ip| is_own(*ip)));
-        if let Some(reason) = demands::exclusion(&mx.host, demand).filter(|_| !is_ours) {
-            demands::count(demand, false);
+        if let Some(reason) = demands::exclusion_reason(&mx.host, demand).filter(|_| !is_ours) {
+            demands::record_policy_result(demand, false);
             *answer = AddressAnswer::TempFail(reason.clone());
             reasons.push(reason);
         }
@@ -254,7 +258,7 @@ fn without_login(target: Target) -> SmartHost {
 }
 
 /// A server that was declared and cannot be found is a mistake to be corrected, never a reason to return mail.
-async fn fixed(
+async fn resolve_configured(
     servers: &[SmartHost],
     smart_host: bool,
     resolver: &Resolver,
@@ -265,14 +269,14 @@ async fn fixed(
         async move {
             match &host {
                 Host::Ip(ip) => Ok(vec![*ip]),
-                Host::Name(name) => resolver.declared(name).await,
+                Host::Name(name) => resolver.resolve_configured_host(name).await,
             }
         }
     };
     let asked = servers.iter().map(ask).collect::<FuturesOrdered<_>>();
     let found: Vec<Result<Vec<IpAddr>, String>> = asked.collect().await;
     let mut hosts: Vec<Vec<Hop>> = Vec::new();
-    let mut why = String::from("no server is declared");
+    let mut reason = String::from("no server is declared");
     for (server, found) in servers.iter().zip(found) {
         let target = &server.target;
         // A final dot says how the name is looked up, and is no part of it.
@@ -283,35 +287,38 @@ async fn fixed(
             address: SocketAddr::new(ip, target.port),
             tls: target.tls,
             ca: target.ca.clone(),
-            demand: Demand::Nothing,
+            demand: TlsRequirement::Nothing,
             lmtp: target.lmtp,
             smart_host,
             login: server.login.clone(),
             sender: server.sender.clone(),
-            quota: Quota::of(server),
+            quota: Quota::for_host(server),
             recipients_per_message: server.limits.recipients_per_message,
             rewrites: server.rewrites.clone(),
             single_signature: server.single_signature,
         };
         let usable = found.and_then(|ips| usable(host, ips));
         let ips = usable.unwrap_or_else(|text| {
-            why = text;
+            reason = text;
             Vec::new()
         });
         hosts.push(ips.into_iter().map(hop).collect());
     }
     let all_found = hosts.iter().all(|host| !host.is_empty());
-    let route = Route::of(hosts);
+    let route = Route::from_hosts(hosts);
     // RFC 3463 X.4.3: directory server failure.
     if route.hops.is_empty() {
         Err(NoRoute {
             permanent: false,
             enhanced: "4.4.3",
-            text: why,
+            text: reason,
         })
     } else {
-        let whole = route.whole && all_found;
-        Ok(Route { whole, ..route })
+        let whole = route.is_complete && all_found;
+        Ok(Route {
+            is_complete: whole,
+            ..route
+        })
     }
 }
 
@@ -320,12 +327,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_knows_the_sockets_that_are_its_own() {
-        let listening = |at: &str| Own {
+    fn own_listening_sockets_are_detected() {
+        let listening = |at: &str| OwnIdentity {
             listen: vec![at.parse().expect("an address")],
-            ..Own::default()
+            ..OwnIdentity::default()
         };
-        let is = |own: &Own, ip: &str, port| own.is(ip.parse().expect("an address"), port);
+        let is =
+            |own: &OwnIdentity, ip: &str, port| own.matches(ip.parse().expect("an address"), port);
         let everywhere = listening("0.0.0.0:25");
         assert!(is(&everywhere, "127.0.0.1", 25) && is(&everywhere, "127.0.0.9", 25));
         assert!(is(&everywhere, "::ffff:127.0.0.1", 25));
@@ -333,9 +341,9 @@ mod tests {
         assert!(!is(&everywhere, "192.0.2.1", 25), "another machine");
         let one = listening("127.0.0.1:25");
         assert!(is(&one, "127.0.0.1", 25) && !is(&one, "127.0.0.2", 25));
-        let told = Own {
+        let told = OwnIdentity {
             addresses: vec!["192.0.2.1".parse().expect("an address")],
-            ..Own::default()
+            ..OwnIdentity::default()
         };
         assert!(is(&told, "192.0.2.1", 25));
     }

@@ -9,27 +9,27 @@ use proto::QueueClient;
 use resource::Catalog;
 use tokio::sync::Semaphore;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::body::Body;
-use crate::configured::Configured;
-use crate::form::Form;
+use crate::configured::LiveConfig;
+use crate::form::MessageForm;
 
 /// Reports that a node processes at once. Each holds up to 1 MiB and searches the history.
-const REPORTS_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_REPORTS: usize = 4;
 
 /// What a node keeps for returned mail.
-pub(crate) struct Returned {
+pub(crate) struct FeedbackHandler {
     paths: ReturnPaths,
     permits: Semaphore,
-    configured: Arc<Configured>,
+    configured: Arc<LiveConfig>,
     queue: QueueClient,
 }
 
-impl Returned {
-    pub(crate) fn new(configured: Arc<Configured>, queue: QueueClient) -> Returned {
-        Returned {
+impl FeedbackHandler {
+    pub(crate) fn new(configured: Arc<LiveConfig>, queue: QueueClient) -> FeedbackHandler {
+        FeedbackHandler {
             paths: ReturnPaths::default(),
-            permits: Semaphore::new(REPORTS_AT_ONCE),
+            permits: Semaphore::new(MAX_CONCURRENT_REPORTS),
             configured,
             queue,
         }
@@ -39,7 +39,7 @@ impl Returned {
     /// header field that repeats it, for complaints in which the return path is redacted.
     pub(crate) async fn sign_return_path(
         &self,
-        work: &Work,
+        work: &DeliveryItem,
         path: &mut ReversePath,
     ) -> Option<String> {
         let test_domain = self.configured.config.test_domain;
@@ -62,12 +62,12 @@ impl Returned {
     pub(crate) async fn read(
         &self,
         catalog: &Catalog,
-        work: &Work,
+        work: &DeliveryItem,
         recipient: &Mailbox,
     ) -> Result<Disposition, String> {
         let _permit = self.permits.acquire().await;
         // The first piece is longer than what is read of a report.
-        let (content, _) = Body::new(work, &Form::Whole)
+        let (content, _) = Body::new(work, &MessageForm::Whole)
             .next(&self.queue, work)
             .await?;
         let incoming = Incoming {
@@ -84,7 +84,7 @@ impl Returned {
 }
 
 /// An edge gives a feedback address a message of its own.
-pub(crate) fn feedback_address(catalog: &Catalog, work: &Work) -> Option<Mailbox> {
+pub(crate) fn feedback_address(catalog: &Catalog, work: &DeliveryItem) -> Option<Mailbox> {
     catalog.return_path_tenant(work.destination())?;
     let [only] = &work.handout.recipients[..] else {
         return None;

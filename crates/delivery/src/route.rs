@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use dns::{AddressAnswer, MxAnswer, MxHost};
 use resource::{SmartHostLogin, Target, TlsPolicy};
-use tls_policy::Demand;
+use tls_policy::TlsRequirement;
 
 use crate::quota::Quota;
 
@@ -17,11 +17,11 @@ const ADDRESSES_MAX: usize = 8;
 const ADDRESSES_PER_HOST_MIN: usize = 2;
 const _: () = assert!(ADDRESSES_PER_HOST_MIN <= ADDRESSES_MAX);
 
-/// Stands for the domain in what is said of hosts that several share; see [`NoRoute::of`]. No name has it.
+/// Stands for the domain in what is said of hosts that several share; see [`NoRoute::for_domain`]. No name has it.
 pub(crate) const ANY_DOMAIN: &str = "\0";
 
 /// RFC 3463 X.4.6: routing loop detected.
-const LOOP: &str = "5.4.6";
+const LOOP_STATUS: &str = "5.4.6";
 
 /// A place to connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(crate) struct Hop {
     /// The name of a CA bundle that is trusted for this host only.
     pub(crate) ca: Option<Arc<str>>,
     /// What the recipients' domain demands beyond that. Declared hosts have no demand.
-    pub(crate) demand: Demand,
+    pub(crate) demand: TlsRequirement,
     /// It speaks LMTP (RFC 2033).
     pub(crate) lmtp: bool,
     /// It passes mail on. An MX or a target of the recipient's domain is the recipient's own host.
@@ -56,14 +56,14 @@ pub(crate) struct Hop {
 
 impl Hop {
     /// A host that nobody declared: found by MX or by its address.
-    pub(crate) fn found(host: String, address: SocketAddr) -> Hop {
+    pub(crate) fn with_defaults(host: String, address: SocketAddr) -> Hop {
         let tls = TlsPolicy::Opportunistic;
         Hop {
             host,
             address,
             tls,
             ca: None,
-            demand: Demand::Nothing,
+            demand: TlsRequirement::Nothing,
             lmtp: false,
             smart_host: false,
             login: None,
@@ -76,11 +76,11 @@ impl Hop {
     }
 
     /// Puts a host that was found by MX under its domain's policy.
-    pub(crate) fn demand(&mut self, demand: &Demand) {
+    pub(crate) fn demand(&mut self, demand: &TlsRequirement) {
         self.demand = demand.clone();
         self.tls = match demand {
-            Demand::Nothing | Demand::Testing { .. } => TlsPolicy::Opportunistic,
-            Demand::Encryption => TlsPolicy::Encrypted,
+            TlsRequirement::Nothing | TlsRequirement::Testing { .. } => TlsPolicy::Opportunistic,
+            TlsRequirement::Encryption => TlsPolicy::Encrypted,
             _ => TlsPolicy::Required,
         };
     }
@@ -105,13 +105,13 @@ pub(crate) struct Route {
     pub(crate) hops: Vec<Hop>,
     /// Every host that may take the mail is among them: what all of them refuse for good fails. Else it waits, for a host that
     /// was passed over may take it.
-    pub(crate) whole: bool,
+    pub(crate) is_complete: bool,
 }
 
 impl Route {
     /// At most [`ADDRESSES_MAX`] hops, from the hops of each host. As many hosts as fit have a place: the best one's many
     /// addresses must not hide the others.
-    pub(crate) fn of(mut hosts: Vec<Vec<Hop>>) -> Route {
+    pub(crate) fn from_hosts(mut hosts: Vec<Vec<Hop>>) -> Route {
         hosts.retain(|host| !host.is_empty());
         let each = (ADDRESSES_MAX / hosts.len().max(1)).max(ADDRESSES_PER_HOST_MIN);
         let (mut hops, mut whole) = (Vec::new(), true);
@@ -120,7 +120,10 @@ impl Route {
             whole &= room > 0;
             hops.extend(host.into_iter().take(each.min(room)));
         }
-        Route { hops, whole }
+        Route {
+            hops,
+            is_complete: whole,
+        }
     }
 }
 
@@ -163,7 +166,7 @@ impl NoRoute {
     }
 
     /// The same for one of the domains that share the hosts.
-    pub(crate) fn of(&self, domain: &str) -> NoRoute {
+    pub(crate) fn for_domain(&self, domain: &str) -> NoRoute {
         NoRoute {
             text: self.text.replace(ANY_DOMAIN, domain),
             ..*self
@@ -172,7 +175,7 @@ impl NoRoute {
 
     /// Its mail would come back to this relay.
     pub(crate) fn is_loop(&self) -> bool {
-        self.enhanced == LOOP
+        self.enhanced == LOOP_STATUS
     }
 
     /// A domain that was declared here leads back to this relay, which has no route for it.
@@ -218,7 +221,7 @@ pub(crate) fn literal(destination: &str) -> Option<IpAddr> {
 
 /// The address that an MX record names where a host belongs, as `192.0.2.1` or `[192.0.2.1]`: no rule allows it, and all know what
 /// is meant. The DNS gives names with a backslash before what hosts have not.
-pub(crate) fn address_in(host: &str) -> Option<IpAddr> {
+pub(crate) fn parse_mx_address(host: &str) -> Option<IpAddr> {
     let bare: String = host.chars().filter(|c| !"\\[]".contains(*c)).collect();
     bare.strip_prefix("ipv6:").unwrap_or(&bare).parse().ok()
 }
@@ -231,10 +234,10 @@ pub(crate) fn to_literal(
     is_own: impl Fn(IpAddr) -> bool,
 ) -> Result<Route, NoRoute> {
     if is_own(ip) {
-        return Err(loops(destination));
+        return Err(loop_error(destination));
     }
-    let hop = Hop::found(destination.to_string(), (ip, port).into());
-    Ok(Route::of(vec![vec![hop]]))
+    let hop = Hop::with_defaults(destination.to_string(), (ip, port).into());
+    Ok(Route::from_hosts(vec![vec![hop]]))
 }
 
 /// The hosts to ask for addresses, from a domain's MX answer. `own`: what we are called, lower case; mail is never sent
@@ -247,15 +250,15 @@ pub(crate) fn hosts(
 ) -> Result<Hosts, NoRoute> {
     match answer {
         MxAnswer::Hosts(mut hosts) => {
-            dns::order(&mut hosts, random);
+            dns::order_by_preference(&mut hosts, random);
             let own_at = hosts
                 .iter()
                 .find(|host| own.contains(&host.host))
                 .map(|host| host.preference);
-            let hosts = before(hosts, own_at);
+            let hosts = preferred_hosts(hosts, own_at);
             let backup = own_at.is_some();
             if hosts.is_empty() {
-                Err(loops(domain))
+                Err(loop_error(domain))
             } else {
                 Ok(Hosts { hosts, backup })
             }
@@ -265,7 +268,7 @@ pub(crate) fn hosts(
             "5.1.10",
             format!("{domain} accepts no mail (null MX)"),
         )),
-        MxAnswer::NoMx if own.iter().any(|name| name == domain) => Err(loops(domain)),
+        MxAnswer::NoMx if own.iter().any(|name| name == domain) => Err(loop_error(domain)),
         MxAnswer::NoMx => {
             let host = domain.to_string();
             Ok(Hosts {
@@ -281,18 +284,18 @@ pub(crate) fn hosts(
             "5.1.2",
             format!("the domain {domain} does not exist"),
         )),
-        MxAnswer::TempFail(why) => Err(NoRoute::temporary(why)),
+        MxAnswer::TempFail(reason) => Err(NoRoute::temporary(reason)),
     }
 }
 
-/// The hops from the hosts and their addresses, in the hosts' order. `backup`: see [`Hosts`]. `cut`: the domain has more hosts,
+/// The hops from the hosts and their addresses, in the hosts' order. `backup`: see [`Hosts`]. `truncated`: the domain has more hosts,
 /// no better ones, that were not looked up.
 pub(crate) fn hops(
     domain: &str,
     found: Vec<(MxHost, AddressAnswer)>,
     port: u16,
     backup: bool,
-    cut: bool,
+    truncated: bool,
     is_own: impl Fn(IpAddr) -> bool,
 ) -> Result<Route, NoRoute> {
     let own_at = found.iter().find_map(|(host, answer)| match answer {
@@ -302,7 +305,7 @@ pub(crate) fn hops(
     let better = |(host, _): &(MxHost, _)| own_at.is_none_or(|own| host.preference < own);
     let is_best = !backup && own_at.is_some() && !found.iter().any(better);
     // Behind ourselves no host counts.
-    let cut = cut && own_at.is_none();
+    let truncated = truncated && own_at.is_none();
     let mut lookup_failed = None;
     let mut hosts = Vec::new();
     for (host, answer) in found {
@@ -311,26 +314,29 @@ pub(crate) fn hops(
         }
         match answer {
             AddressAnswer::Found(ips) => {
-                let found = |ip| Hop::found(host.host.clone(), (ip, port).into());
+                let found = |ip| Hop::with_defaults(host.host.clone(), (ip, port).into());
                 hosts.push(ips.into_iter().map(found).collect());
             }
-            AddressAnswer::TempFail(why) => lookup_failed = Some(why),
+            AddressAnswer::TempFail(reason) => lookup_failed = Some(reason),
             AddressAnswer::NoAddress | AddressAnswer::NoDomain => {}
         }
     }
-    let route = Route::of(hosts);
+    let route = Route::from_hosts(hosts);
     if !route.hops.is_empty() {
-        let whole = route.whole && !cut && lookup_failed.is_none();
-        return Ok(Route { whole, ..route });
+        let whole = route.is_complete && !truncated && lookup_failed.is_none();
+        return Ok(Route {
+            is_complete: whole,
+            ..route
+        });
     }
     Err(match lookup_failed {
-        Some(why) => NoRoute::temporary(why),
-        None if is_best => loops(domain),
+        Some(reason) => NoRoute::temporary(reason),
+        None if is_best => loop_error(domain),
         // A backup keeps the mail until the better hosts are back, in the DNS too.
         None if backup || own_at.is_some() => NoRoute::unreachable_now(format!(
             "no mail host of {domain} that is better than this relay has an address now"
         )),
-        None if cut => NoRoute::unreachable_now(format!(
+        None if truncated => NoRoute::unreachable_now(format!(
             "the first mail hosts of {domain} have no address, and it has too many to look at all"
         )),
         // RFC 3463 X.4.4: unable to route.
@@ -340,18 +346,18 @@ pub(crate) fn hops(
 
 /// Only better hosts than ourselves may take it: "all MX records with a preference value equal to or greater than ours
 /// MUST be discarded" (RFC 5321 section 5.1).
-fn before(mut hosts: Vec<MxHost>, own: Option<u16>) -> Vec<MxHost> {
+fn preferred_hosts(mut hosts: Vec<MxHost>, own: Option<u16>) -> Vec<MxHost> {
     if let Some(own) = own {
         hosts.retain(|host| host.preference < own);
     }
     hosts
 }
 
-fn loops(domain: &str) -> NoRoute {
+fn loop_error(domain: &str) -> NoRoute {
     let text = format!(
         "mail for {domain} loops back to this relay: it is the domain's best MX and has no route for it"
     );
-    NoRoute::permanent(LOOP, text)
+    NoRoute::permanent(LOOP_STATUS, text)
 }
 
 #[cfg(test)]

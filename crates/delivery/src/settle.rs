@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::outcomes::Outcomes;
 
 /// Free credit is given back at once from so many items on; below, the next tick is soon enough.
-const FREED_ITEMS_NOTABLE: u32 = 64;
+const CREDIT_FLUSH_THRESHOLD: u32 = 64;
 
 /// Settles what comes until the sender is gone and everything has its outcome. The queue's client puts what is asked at
 /// once into common frames and asks again until there is an outcome.
@@ -43,10 +43,10 @@ async fn send_until_answered(
     };
     loop {
         let outcome = queue.settle(request.clone()).await;
-        note(item, &request, outcome);
+        record_outcome(item, &request, outcome);
         let release = request.release;
-        let next = outcomes.answered(request);
-        if !release && outcomes.leased().freed_items() >= FREED_ITEMS_NOTABLE {
+        let next = outcomes.handle_settle_response(request);
+        if !release && outcomes.leased().freed_items() >= CREDIT_FLUSH_THRESHOLD {
             outcomes.credit.notify_one();
         }
         match next {
@@ -56,7 +56,7 @@ async fn send_until_answered(
     }
 }
 
-fn note(item: ItemId, request: &v1::SettleRequest, outcome: SettleOutcome) {
+fn record_outcome(item: ItemId, request: &v1::SettleRequest, outcome: SettleOutcome) {
     let label = match outcome {
         SettleOutcome::Applied => "applied",
         SettleOutcome::AlreadyTerminal => "already_terminal",

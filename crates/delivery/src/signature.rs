@@ -4,22 +4,22 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use lease::sharing::{Rewritten, SignatureForms};
+use lease::sharing::{RewrittenFields, SignatureForms};
 use tokio::sync::OnceCell;
 
-use crate::form::Form;
+use crate::form::MessageForm;
 use crate::header_edit::HeaderEdit;
 use crate::mutex::lock;
 
 /// What became of the wish to sign.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Signed {
+pub(crate) struct SigningResult {
     /// Whole fields with their CRLF, to go before the message; empty: unsigned.
     pub(crate) fields: Bytes,
     /// Of the keys that signed.
     pub(crate) selectors: Vec<String>,
     /// In which the message is signed, and has to be sent.
-    pub(crate) form: Form,
+    pub(crate) form: MessageForm,
     /// It should be signed, must not go unsigned, and no key is there.
     pub(crate) must_wait: bool,
 }
@@ -27,11 +27,17 @@ pub(crate) struct Signed {
 /// One message's signatures, each made when first asked for: one for each header that next hops
 /// get, and for each set of fields that they write themselves.
 #[derive(Debug, Default)]
-pub(crate) struct Signature(Mutex<HashMap<HeaderEdit, SignatureForms<OnceCell<Signed>>>>);
+pub(crate) struct Signature(Mutex<HashMap<HeaderEdit, SignatureForms<OnceCell<SigningResult>>>>);
 
 impl Signature {
-    pub(crate) fn slot(&self, edit: &HeaderEdit, rewritten: &Rewritten) -> Arc<OnceCell<Signed>> {
+    pub(crate) fn slot(
+        &self,
+        edit: &HeaderEdit,
+        rewritten: &RewrittenFields,
+    ) -> Arc<OnceCell<SigningResult>> {
         let mut all = lock(&self.0);
-        all.entry(edit.clone()).or_default().without(rewritten)
+        all.entry(edit.clone())
+            .or_default()
+            .slot_excluding(rewritten)
     }
 }

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use dns::MxHost;
 use resource::pacing::Pacing;
-use tls_policy::Demand;
+use tls_policy::TlsRequirement;
 
 use crate::mutex::lock;
 
 /// How long mail goes to a destination's site without another look at the resolver, which has the real cache.
-const FRESH_FOR: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 /// Destinations that are remembered: about 100 octets each. Mail for further ones is looked up each time.
 const DESTINATIONS_MAX: usize = 500_000;
 
@@ -24,7 +24,7 @@ pub(crate) struct Site {
     /// The known provider that runs them.
     pub(crate) provider: Option<Arc<str>>,
     /// One for each host, or none at all for domains without a TLS policy.
-    pub(crate) demands: Vec<Demand>,
+    pub(crate) demands: Vec<TlsRequirement>,
 }
 
 impl Hash for Site {
@@ -56,15 +56,15 @@ impl Site {
     }
 
     /// What is demanded of one of its hosts.
-    pub(crate) fn demand(&self, host: &str) -> &Demand {
+    pub(crate) fn demand(&self, host: &str) -> &TlsRequirement {
         let mut each = self.hosts.iter().zip(&self.demands);
         let found = each.find(|(mx, _)| mx.host == host);
-        found.map_or(&Demand::Nothing, |(_, demand)| demand)
+        found.map_or(&TlsRequirement::Nothing, |(_, demand)| demand)
     }
 }
 
 #[derive(Debug)]
-struct Found {
+struct CachedSite {
     site: Arc<Site>,
     at: Instant,
     /// No attempt has failed since, and nobody has asked for a retry.
@@ -75,18 +75,18 @@ struct Found {
 
 /// The sites of the destinations that had mail lately.
 #[derive(Debug, Default)]
-pub(crate) struct Sites(Mutex<HashMap<Arc<str>, Found>>);
+pub(crate) struct SiteCache(Mutex<HashMap<Arc<str>, CachedSite>>);
 
-impl Sites {
+impl SiteCache {
     /// Where its mail goes without a lookup.
     pub(crate) fn fresh(&self, destination: &str, now: Instant) -> Option<Arc<Site>> {
         let all = lock(&self.0);
         let found = all.get(destination)?;
-        (found.is_trusted && now < found.at + FRESH_FOR).then(|| found.site.clone())
+        (found.is_trusted && now < found.at + CACHE_TTL).then(|| found.site.clone())
     }
 
     /// Its next item is looked up again. Gives the site that it had.
-    pub(crate) fn doubt(&self, destination: &str) -> Option<Arc<Site>> {
+    pub(crate) fn invalidate(&self, destination: &str) -> Option<Arc<Site>> {
         let mut all = lock(&self.0);
         let found = all.get_mut(destination)?;
         found.is_trusted = false;
@@ -96,7 +96,7 @@ impl Sites {
     pub(crate) fn remember(&self, destination: &str, site: Arc<Site>, now: Instant) {
         let mut all = lock(&self.0);
         if all.len() < DESTINATIONS_MAX || all.contains_key(destination) {
-            let found = Found {
+            let found = CachedSite {
                 site,
                 at: now,
                 is_trusted: true,
@@ -123,7 +123,7 @@ impl Sites {
     }
 
     /// It has no MX hosts now.
-    pub(crate) fn forget(&self, destination: &str) {
+    pub(crate) fn mark_no_hosts(&self, destination: &str) {
         if let Some(found) = lock(&self.0).get_mut(destination) {
             (found.is_trusted, found.is_gone) = (false, true);
         }

@@ -7,13 +7,13 @@ use resource::Catalog;
 use suppression::{Cause, Checker, DAY_MS, Entry, Lookup, Status, Table};
 use suppression::{RULE_ACTOR, automatic_address, clean_text, normalize_tenant, rule_covers};
 
-use crate::attempt::{At, Work};
+use crate::attempt::{AttemptInfo, DeliveryItem};
 
 /// The recipients, by number, that the queue has to be asked about. For ordinary mail there are none.
 ///
 /// The list governs only what the tenant sends. Strangers' mail to its inbound domains passes, and so do delivery reports: a sender
 /// must learn of a failure, and nobody could be told about a suppressed report.
-pub(crate) fn screen(checker: &Checker, work: &mut Work) -> Vec<(u32, Lookup)> {
+pub(crate) fn screen(checker: &Checker, work: &mut DeliveryItem) -> Vec<(u32, Lookup)> {
     let message = work.handout.message.as_ref();
     if message.is_none_or(|message| message.is_report || !message.has_principal) {
         return Vec::new();
@@ -29,12 +29,12 @@ pub(crate) fn screen(checker: &Checker, work: &mut Work) -> Vec<(u32, Lookup)> {
 
 /// Whether the list changed for a recipient while the item waited on this node, such as for a rate
 /// limit. The item must then be handed back, so that it is screened again.
-pub(crate) fn is_stale(checker: &Checker, work: &Work) -> bool {
+pub(crate) fn is_stale(checker: &Checker, work: &DeliveryItem) -> bool {
     !work.is_delivered_in_part() && checker.is_listed_since(&work.unlisted)
 }
 
 /// Fails the recipients that are suppressed, and defers those of which that is not known. The others stay open.
-pub(crate) async fn apply(checker: &Checker, work: &mut Work, lookups: Vec<(u32, Lookup)>) {
+pub(crate) async fn apply(checker: &Checker, work: &mut DeliveryItem, lookups: Vec<(u32, Lookup)>) {
     let (numbers, lookups): (Vec<u32>, Vec<Lookup>) = lookups.into_iter().unzip();
     let statuses = checker.confirm(&lookups).await;
     let statuses: HashMap<u32, Status> = numbers.into_iter().zip(statuses).collect();
@@ -50,7 +50,7 @@ pub(crate) async fn apply(checker: &Checker, work: &mut Work, lookups: Vec<(u32,
             open.insert(recipient);
         }
     }
-    work.keep(&open, &results);
+    work.retain_pending(&open, &results);
 }
 
 fn result_of(status: &Status) -> Option<v1::RecipientResult> {
@@ -69,7 +69,10 @@ fn result_of(status: &Status) -> Option<v1::RecipientResult> {
         }
         Status::Unknown => {
             let text = "the suppression list cannot be checked, because a shard of the queue does not answer; see `postroad status`";
-            ("unknown", Some(At::default().deferred("4.3.0", text)))
+            (
+                "unknown",
+                Some(AttemptInfo::default().deferred("4.3.0", text)),
+            )
         }
     };
     metrics::counter!("postroad_suppression_lookups_total", "result" => label).increment(1);
@@ -77,7 +80,12 @@ fn result_of(status: &Status) -> Option<v1::RecipientResult> {
 }
 
 /// The entry that a reply rule with the action `Suppress` makes. Reports make none, because their recipient may be forged.
-pub(crate) fn by_rule(catalog: &Catalog, work: &Work, recipient: u32, note: &str) -> Option<Entry> {
+pub(crate) fn entry_for_reply_rule(
+    catalog: &Catalog,
+    work: &DeliveryItem,
+    recipient: u32,
+    note: &str,
+) -> Option<Entry> {
     let address = work.address_of(recipient);
     let has_sender = !work.handout.message.as_ref()?.return_path.is_empty();
     let now_ms = work.handout.cluster_time_ms;

@@ -12,10 +12,10 @@ use std::{fs, io};
 
 use mail::Ulid;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::mutex::lock;
 
-const FILE: &str = "suspect";
+const MARKER_FILE: &str = "suspect";
 /// From this many lost attempts on, a suspect is also watched during its SMTP transaction. That
 /// takes far longer than parsing, so an unrelated crash is more likely to coincide with it.
 const LOST_FOR_TRANSACTION: u32 = 2;
@@ -23,9 +23,9 @@ const LOST_FOR_TRANSACTION: u32 = 2;
 pub(crate) struct Suspects {
     path: PathBuf,
     /// Identifies this boot and directory. A power loss can bring back a file that was removed.
-    place: String,
+    instance_id: String,
     /// Held while a suspect is parsed, and never while it waits for the network.
-    turn: tokio::sync::Mutex<()>,
+    parse_lock: tokio::sync::Mutex<()>,
     activity: Mutex<Activity>,
 }
 
@@ -36,8 +36,8 @@ pub(crate) struct Suspect {
     lost_attempts: u32,
 }
 
-impl From<&Work> for Suspect {
-    fn from(work: &Work) -> Suspect {
+impl From<&DeliveryItem> for Suspect {
+    fn from(work: &DeliveryItem) -> Suspect {
         Suspect {
             message: work.item.message,
             lost_attempts: work.handout.lost_attempts,
@@ -62,18 +62,18 @@ impl Activity {
 }
 
 /// Marks a suspect as being parsed until it is dropped.
-struct Parsing<'a>(&'a Suspects);
+struct ParsingGuard<'a>(&'a Suspects);
 
-impl Drop for Parsing<'_> {
+impl Drop for ParsingGuard<'_> {
     fn drop(&mut self) {
         self.0.update(|activity| activity.parsing = None);
     }
 }
 
 /// Marks a suspect as being in a transaction until it is dropped.
-pub(crate) struct Sending(Arc<Suspects>, Ulid);
+pub(crate) struct SendingGuard(Arc<Suspects>, Ulid);
 
-impl Drop for Sending {
+impl Drop for SendingGuard {
     fn drop(&mut self) {
         self.0.update(|activity| {
             if let Some(at) = activity.sending.iter().position(|id| *id == self.1) {
@@ -85,16 +85,16 @@ impl Drop for Sending {
 
 impl Suspects {
     /// Also returns the message that the previous process crashed on, if one is known.
-    pub(crate) fn open(directory: &Path, place: &str) -> (Arc<Suspects>, Option<Ulid>) {
+    pub(crate) fn open(directory: &Path, instance_id: &str) -> (Arc<Suspects>, Option<Ulid>) {
         let suspects = Suspects {
-            path: directory.join(FILE),
-            place: place.to_owned(),
-            turn: tokio::sync::Mutex::new(()),
+            path: directory.join(MARKER_FILE),
+            instance_id: instance_id.to_owned(),
+            parse_lock: tokio::sync::Mutex::new(()),
             activity: Mutex::default(),
         };
         let text = fs::read_to_string(&suspects.path).unwrap_or_default();
         suspects.write(None);
-        let named = text.split_once('\n').filter(|(of, _)| *of == place);
+        let named = text.split_once('\n').filter(|(of, _)| *of == instance_id);
         let crashed_on = named.and_then(|(_, id)| id.parse().ok());
         (Arc::new(suspects), crashed_on)
     }
@@ -108,9 +108,9 @@ impl Suspects {
         let mut step = pin!(step);
         loop {
             {
-                let _turn = self.turn.lock().await;
+                let _turn = self.parse_lock.lock().await;
                 self.update(|activity| activity.parsing = Some(suspect.message));
-                let _parsing = Parsing(self);
+                let _parsing = ParsingGuard(self);
                 if let Poll::Ready(output) = futures::poll!(step.as_mut()) {
                     return output;
                 }
@@ -121,12 +121,12 @@ impl Suspects {
     }
 
     /// Call it when a transaction begins, and keep the result until it ends.
-    pub(crate) fn send(self: &Arc<Self>, suspect: Suspect) -> Option<Sending> {
+    pub(crate) fn begin_sending(self: &Arc<Self>, suspect: Suspect) -> Option<SendingGuard> {
         if suspect.lost_attempts < LOST_FOR_TRANSACTION {
             return None;
         }
         self.update(|activity| activity.sending.push(suspect.message));
-        Some(Sending(self.clone(), suspect.message))
+        Some(SendingGuard(self.clone(), suspect.message))
     }
 
     /// The node is stopping. It may be killed while it drains, which is no message's fault.
@@ -146,7 +146,7 @@ impl Suspects {
 
     fn write(&self, blamed: Option<Ulid>) {
         let result = match blamed {
-            Some(message) => fs::write(&self.path, format!("{}\n{message}", self.place)),
+            Some(message) => fs::write(&self.path, format!("{}\n{message}", self.instance_id)),
             None => fs::remove_file(&self.path),
         };
         if let Err(error) = result
@@ -172,11 +172,15 @@ mod tests {
     }
 
     /// The number of the message that a restart would blame now.
-    fn blamed(directory: &Path, place: &str) -> Option<u128> {
+    fn blamed(directory: &Path, instance_id: &str) -> Option<u128> {
         let copy = tempfile::tempdir().unwrap();
-        fs::copy(directory.join(FILE), copy.path().join(FILE)).ok()?;
-        let found = Suspects::open(copy.path(), place).1;
-        assert_eq!(Suspects::open(copy.path(), place).1, None, "only once");
+        fs::copy(directory.join(MARKER_FILE), copy.path().join(MARKER_FILE)).ok()?;
+        let found = Suspects::open(copy.path(), instance_id).1;
+        assert_eq!(
+            Suspects::open(copy.path(), instance_id).1,
+            None,
+            "only once"
+        );
         (1..10).find(|number| found == Some(suspect(*number, 0).message))
     }
 
@@ -184,12 +188,12 @@ mod tests {
     async fn a_crash_is_blamed_on_the_suspect_that_is_being_parsed() {
         let directory = tempfile::tempdir().unwrap();
         let (suspects, _) = Suspects::open(directory.path(), "boot");
-        for (lost_attempts, place, wanted) in [
+        for (lost_attempts, instance_id, wanted) in [
             (0, "boot", None),
             (1, "boot", Some(1)),
             (1, "another boot", None),
         ] {
-            let step = async { blamed(directory.path(), place) };
+            let step = async { blamed(directory.path(), instance_id) };
             let found = suspects.parse(suspect(1, lost_attempts), step).await;
             assert_eq!(found, wanted);
             assert_eq!(blamed(directory.path(), "boot"), None);
@@ -217,10 +221,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (suspects, _) = Suspects::open(directory.path(), "boot");
         let found = || blamed(directory.path(), "boot");
-        assert!(suspects.send(suspect(1, 1)).is_none());
-        let first = suspects.send(suspect(2, 2));
+        assert!(suspects.begin_sending(suspect(1, 1)).is_none());
+        let first = suspects.begin_sending(suspect(2, 2));
         assert_eq!(found(), Some(2));
-        let _second = suspects.send(suspect(3, 2));
+        let _second = suspects.begin_sending(suspect(3, 2));
         assert_eq!(found(), None);
         drop(first);
         assert_eq!(found(), Some(3));

@@ -1,5 +1,5 @@
 //! TLS with next hops. What a host must do is its [`TlsPolicy`]: nothing, TLS where it offers it, TLS with any certificate, or TLS with a
-//! certificate that is its own. A host that was found by MX has that from its domain's [`Demand`].
+//! certificate that is its own. A host that was found by MX has that from its domain's [`TlsRequirement`].
 //!
 //! Opportunistic TLS that fails is no reason to hold up mail (RFC 7435): that one connection is made again in clear. The next one tries
 //! TLS anew, and a host that takes no mail in clear gets none.
@@ -19,7 +19,7 @@ use resource::TlsPolicy;
 use resource::seal::CertificateBody;
 use rustls_pki_types::ServerName;
 use smtp::client::Tls;
-use tls_policy::Demand;
+use tls_policy::TlsRequirement;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -32,32 +32,32 @@ mod dane;
 mod own;
 mod trust;
 
-pub(crate) use own::OwnCertificate;
-pub use tls_client::{CaError, TlsClients, Untrusted};
+pub(crate) use own::ClientCertificate;
+pub use tls_client::{CaError, CertificateRejection, TlsClients};
 pub(crate) use trust::{Trust, TrustChange};
 
 /// How long a handshake may take: two round trips of an honest host, and then some.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A host whose TLS fails is named in the log this often; in between only the metrics count it.
-const NAMED_EVERY: Duration = Duration::from_secs(30 * 60);
+const HOST_LOG_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// Hosts of which that is remembered. Above it all are forgotten, which costs a line each.
-const NAMED_HOSTS_MAX: usize = 10_000;
+const LOGGED_HOSTS_MAX: usize = 10_000;
 
 /// What TLS with next hops needs.
 pub(crate) struct NextHopTls {
     pub(crate) trust: Arc<Trust>,
     /// When a host was named in the log.
-    named: Mutex<HashMap<SocketAddr, Instant>>,
+    last_logged: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 /// A connection under TLS, and what is said of it in results and logs.
-pub(crate) type Secured = (Box<TlsStream<TcpStream>>, String);
+pub(crate) type TlsConnection = (Box<TlsStream<TcpStream>>, String);
 
 impl NextHopTls {
     pub(crate) fn new(trust: Trust) -> NextHopTls {
         NextHopTls {
             trust: Arc::new(trust),
-            named: Mutex::default(),
+            last_logged: Mutex::default(),
         }
     }
 
@@ -65,28 +65,32 @@ impl NextHopTls {
     ///
     /// # Errors
     /// It cannot be used, as what follows the name of its Secret.
-    pub(crate) fn own(
+    pub(crate) fn client_certificate(
         &self,
         certificate: &CertificateBody,
-    ) -> Result<OwnCertificate, &'static str> {
-        OwnCertificate::new(certificate)
+    ) -> Result<ClientCertificate, &'static str> {
+        ClientCertificate::new(certificate)
     }
 
     /// The handshake, in which this relay shows its `own` certificate if there is one.
     ///
     /// # Errors
     /// Why there is none, for people.
-    pub(crate) async fn secure(
+    pub(crate) async fn handshake(
         &self,
         hop: &Hop,
-        own: Option<&OwnCertificate>,
+        own: Option<&ClientCertificate>,
         socket: TcpStream,
-    ) -> Result<Secured, String> {
+    ) -> Result<TlsConnection, String> {
         let checked = trust::checks_certificate(hop);
-        let clients = self.trust.of_hop(hop);
-        let TlsClients { any, known, .. } = clients.map_err(|missing| missing.to_string())?;
+        let clients = self.trust.for_hop(hop);
+        let TlsClients {
+            unverified: any,
+            verified: known,
+            ..
+        } = clients.map_err(|missing| missing.to_string())?;
         let (config, host) = match (&hop.demand, own) {
-            (Demand::Dane(dane), _) => (dane::config(&known, dane.clone()), dane.base()),
+            (TlsRequirement::Dane(dane), _) => (dane::config(&known, dane.clone()), dane.base()),
             (_, Some(own)) => (own.config(&known), &*hop.host),
             (_, None) if checked => (known, &*hop.host),
             (_, None) => (any, &*hop.host),
@@ -98,46 +102,46 @@ impl NextHopTls {
         let name = match ServerName::try_from(host.to_owned()) {
             Ok(name) => name,
             // Only the name counts (RFC 8461 section 4.2): whoever forges an MX record also chooses its address.
-            Err(_) if hop.demand == Demand::Certificate => {
+            Err(_) if hop.demand == TlsRequirement::Certificate => {
                 return Err(failed("no certificate can have its name"));
             }
             // What cannot stand in a certificate as a name is known by its address.
             Err(_) => ServerName::from(hop.address.ip()),
         };
-        let shaken = TlsConnector::from(config).connect(name.clone(), socket);
-        let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaken).await;
-        let stream = shaken
+        let handshake_result = TlsConnector::from(config).connect(name.clone(), socket);
+        let handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_result).await;
+        let stream = handshake_result
             .map_err(|_| failed(&format!("no handshake within {HANDSHAKE_TIMEOUT:?}")))?
             .map_err(|error| {
-                let mut failure = tls_failure::Failure::of(&error);
+                let mut failure = tls_failure::HandshakeFailure::from_io_error(&error);
                 if hop.login.is_some() {
-                    failure.forget_any_certificate();
+                    failure.strip_any_certificate_advice();
                 }
-                if hop.demand.is_binding() {
-                    failure.forget_advice();
+                if hop.demand.requires_tls() {
+                    failure.strip_advice();
                 }
-                if own.is_some_and(OwnCertificate::is_shown) {
-                    failure = tls_failure::Failure::by_certificate(&error);
+                if own.is_some_and(ClientCertificate::was_presented) {
+                    failure = tls_failure::HandshakeFailure::client_certificate_rejected(&error);
                 }
                 if failure.is_unsupported {
                     tls_failure::count_unsupported(&hop.host);
                 }
                 // Opportunistic TLS goes on in clear, which is said there.
-                if failure.lasts && hop.tls != TlsPolicy::Opportunistic {
+                if failure.is_persistent && hop.tls != TlsPolicy::Opportunistic {
                     let what = "TLS with a next hop must be, and fails: its mail waits";
-                    self.name(hop, &failure.text, what);
+                    self.warn_rate_limited(hop, &failure.text, what);
                 }
                 failed(&failure.text)
             })?;
-        let mut facts = facts(stream.get_ref().1, checked);
-        match own.map(OwnCertificate::is_shown) {
+        let mut facts = session_info(stream.get_ref().1, checked);
+        match own.map(ClientCertificate::was_presented) {
             Some(true) => facts.push_str(", own certificate shown"),
             Some(false) => facts.push_str(", own certificate not asked for"),
             None => {}
         }
-        if hop.demand != Demand::Nothing {
-            let fault = self.fault_in_testing(&hop.demand, stream.get_ref().1, &name);
-            demands::count(&hop.demand, fault.is_none());
+        if hop.demand != TlsRequirement::Nothing {
+            let fault = self.testing_mode_violation(&hop.demand, stream.get_ref().1, &name);
+            demands::record_policy_result(&hop.demand, fault.is_none());
             facts = match fault {
                 Some(fault) => format!("{facts}, MTA-STS testing would fail: {fault}"),
                 None => format!("{facts}, {}", hop.demand),
@@ -147,63 +151,66 @@ impl NextHopTls {
     }
 
     /// What a policy in the mode `testing` would have against a connection if it were enforced.
-    fn fault_in_testing(
+    fn testing_mode_violation(
         &self,
-        demand: &Demand,
+        demand: &TlsRequirement,
         connection: &rustls::ClientConnection,
         name: &ServerName<'_>,
     ) -> Option<&'static str> {
-        let Demand::Testing { is_listed } = demand else {
+        let TlsRequirement::Testing { is_listed } = demand else {
             return None;
         };
         if !is_listed {
             return Some("host not listed");
         }
         let chain = connection.peer_certificates().unwrap_or_default();
-        let is_known = self.trust.of_pool().trusts(chain, name);
+        let is_known = self.trust.for_pool().trusts(chain, name);
         (!is_known).then_some("certificate not valid")
     }
 
     /// For hosts that must show a certificate of their own.
-    pub(crate) fn connector_to_known(&self) -> TlsConnector {
-        TlsConnector::from(self.trust.of_pool().known)
+    pub(crate) fn verifying_connector(&self) -> TlsConnector {
+        TlsConnector::from(self.trust.for_pool().verified)
     }
 
     /// The mail goes in clear now, because of `reason`.
-    pub(crate) fn fell_back(&self, hop: &Hop, reason: &str) {
+    pub(crate) fn record_plaintext_fallback(&self, hop: &Hop, reason: &str) {
         metrics::counter!("postroad_delivery_clear_fallbacks_total").increment(1);
         let what = "TLS with a next hop failed: this connection is made again in clear, the next one tries TLS first";
-        self.name(hop, reason, what);
+        self.warn_rate_limited(hop, reason, what);
     }
 
     /// A host that had TLS no longer offers it. No policy says that it must, so its mail goes in clear.
-    pub(crate) fn downgraded(&self, hop: &Hop) {
+    pub(crate) fn record_downgrade(&self, hop: &Hop) {
         metrics::counter!("postroad_delivery_tls_downgrades_total").increment(1);
         let what = "a next hop that had TLS gets mail in clear: its set-up has changed, or something on the way alters its replies";
-        self.name(hop, "it no longer offers STARTTLS", what);
+        self.warn_rate_limited(hop, "it no longer offers STARTTLS", what);
     }
 
     /// Says in the log what is wrong with a host, unless that was said lately.
-    fn name(&self, hop: &Hop, reason: &str, what: &str) {
+    fn warn_rate_limited(&self, hop: &Hop, reason: &str, what: &str) {
         let now = crate::clock::now();
         // Each change is one call that does not panic half way.
-        let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = |at: &Instant| now.saturating_duration_since(*at) < NAMED_EVERY;
-        if named.get(&hop.address).is_some_and(lately) {
+        let mut last_logged = self
+            .last_logged
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let lately = |at: &Instant| now.saturating_duration_since(*at) < HOST_LOG_INTERVAL;
+        if last_logged.get(&hop.address).is_some_and(lately) {
             return;
         }
-        if named.len() >= NAMED_HOSTS_MAX {
-            named.clear();
+        if last_logged.len() >= LOGGED_HOSTS_MAX {
+            last_logged.clear();
         }
-        named.insert(hop.address, now);
+        last_logged.insert(hop.address, now);
         tracing::warn!(host = hop.host, address = %hop.address, reason, "{what}");
     }
 }
 
 /// Describes a failed handshake with a host that nobody declared, where no advice applies.
-pub(crate) fn why_none_with_stranger(error: &std::io::Error) -> String {
-    let mut failure = tls_failure::Failure::of(error);
-    failure.forget_advice();
+pub(crate) fn describe_handshake_error(error: &std::io::Error) -> String {
+    let mut failure = tls_failure::HandshakeFailure::from_io_error(error);
+    failure.strip_advice();
     failure.text
 }
 
@@ -217,7 +224,7 @@ pub(crate) fn starttls(hop: &Hop) -> Tls {
 }
 
 /// A host that refuses this relay speaks of TLS.
-pub(crate) fn is_wanted(text: &str) -> bool {
+pub(crate) fn mentions_tls(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     ["tls", "ssl", "encrypt"]
         .iter()
@@ -225,7 +232,7 @@ pub(crate) fn is_wanted(text: &str) -> bool {
 }
 
 /// `TLSv1.3 TLS_AES_256_GCM_SHA384, certificate not checked`.
-fn facts(connection: &rustls::ClientConnection, checked: bool) -> String {
+fn session_info(connection: &rustls::ClientConnection, checked: bool) -> String {
     let version = match connection.protocol_version() {
         Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2",
         Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3",

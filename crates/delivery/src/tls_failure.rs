@@ -5,23 +5,23 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 
 use rustls::{AlertDescription, CertificateError, Error};
-use tls_client::Untrusted;
+use tls_client::CertificateRejection;
 
 /// Hosts that a metric names; the others are counted together, because each name is a series of its own.
 const HOSTS_NAMED_MAX: usize = 100;
 
 /// Why there is no TLS.
-pub(crate) struct Failure {
+pub(crate) struct HandshakeFailure {
     /// For people.
     pub(crate) text: String,
     /// The host has TLS, and none of its versions or ciphers is ours.
     pub(crate) is_unsupported: bool,
     /// It stays so until a person changes something.
-    pub(crate) lasts: bool,
+    pub(crate) is_persistent: bool,
 }
 
-impl Failure {
-    pub(crate) fn of(error: &io::Error) -> Failure {
+impl HandshakeFailure {
+    pub(crate) fn from_io_error(error: &io::Error) -> HandshakeFailure {
         let inner = error
             .get_ref()
             .and_then(|inner| inner.downcast_ref::<Error>());
@@ -44,40 +44,41 @@ impl Failure {
             Some(Error::InvalidMessage(_)) => format!("what it sent is no TLS ({error})"),
             // Our own words about a certificate, without the library's around them.
             Some(Error::InvalidCertificate(CertificateError::Other(other))) => {
-                Untrusted::of(error).map_or_else(|| other.0.to_string(), Untrusted::with_advice)
+                CertificateRejection::from_io_error(error)
+                    .map_or_else(|| other.0.to_string(), CertificateRejection::with_advice)
             }
             _ if error.kind() == io::ErrorKind::UnexpectedEof => {
                 "it closed the connection during the handshake".into()
             }
             _ => error.to_string(),
         };
-        Failure {
+        HandshakeFailure {
             text,
             is_unsupported,
-            lasts: is_unsupported || matches!(inner, Some(Error::InvalidCertificate(_))),
+            is_persistent: is_unsupported || matches!(inner, Some(Error::InvalidCertificate(_))),
         }
     }
 }
 
-impl Failure {
+impl HandshakeFailure {
     /// The host ended the handshake when it had seen the certificate of this relay.
-    pub(crate) fn by_certificate(error: &io::Error) -> Failure {
-        Failure {
+    pub(crate) fn client_certificate_rejected(error: &io::Error) -> HandshakeFailure {
+        HandshakeFailure {
             text: format!("it does not take this relay's certificate ({error})"),
             is_unsupported: false,
-            lasts: true,
+            is_persistent: true,
         }
     }
 
     /// Takes out all advice, which is for hosts that somebody declared here.
-    pub(crate) fn forget_advice(&mut self) {
+    pub(crate) fn strip_advice(&mut self) {
         if let Some(at) = self.text.find("; ") {
             self.text.truncate(at);
         }
     }
 
     /// Removes the closing advice to allow any certificate, for hosts where that is never allowed.
-    pub(crate) fn forget_any_certificate(&mut self) {
+    pub(crate) fn strip_any_certificate_advice(&mut self) {
         if let Some(at) = self.text.find(", or write `tls: Encrypted`") {
             self.text.truncate(at);
         }

@@ -4,18 +4,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lease::{Pause, Why};
+use lease::{Pause, PauseCause};
 use proto::v1;
 use resource::DeliverySettings;
 use smtp::client::{Answer, Question};
 use tokio::sync::mpsc;
 
-use crate::attempt::{self, At, Work};
+use crate::attempt::{self, AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::connection::{Connection, Event};
-use crate::next_hop::{NextHopQueue, Pass};
+use crate::next_hop::{NextHopQueue, SendPermit};
 use crate::null_sender;
-use crate::resolve::{self, Found, RouteKey};
+use crate::resolve::{self, Resolution, RouteKey};
 use crate::route::{Hop, NoRoute};
 use crate::suspects::Suspect;
 
@@ -32,33 +32,33 @@ mod prepare;
 mod quota;
 mod refusal;
 
-use dial::worse;
-use outcome::Halt;
+use dial::failure_to_report;
+use outcome::AbortReason;
 pub(crate) use parts::Parts;
-use patience::Heeded;
+use patience::ThrottleEffect;
 
 /// Connections that may be lost under one item in one attempt before it is deferred.
-const LOST_MAX: u32 = 3;
+const LOST_CONNECTIONS_MAX: u32 = 3;
 /// A host may count a connection that has ended for a moment longer, and refuse the next one: it is tried again after this.
-const ENDED_COUNTS_FOR: Duration = Duration::from_secs(1);
+const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// No mail is returned for what the DNS says of hosts that were looked up for it longer ago.
-const ROUTE_TRUSTED_FOR: Duration = Duration::from_secs(30);
+const ROUTE_MAX_AGE: Duration = Duration::from_secs(30);
 /// How long a closed connection keeps its slot, so that the host has counted it out before another node connects.
-const CLOSED_COUNTS_FOR: Duration = Duration::from_millis(20);
+const SLOT_RELEASE_DELAY: Duration = Duration::from_millis(20);
 
 /// How serving a connection ended.
-enum Served {
+enum ServeOutcome {
     /// Nothing is left to do, or the node leaves.
-    Enough,
+    Done,
     /// It had its number of messages.
-    Worn,
+    Reconnect,
     /// It broke; `used`: after at least one transaction, so the host may well take a new connection.
     Broken { used: bool },
 }
 
 /// An item that one transaction did not finish, and the results if nothing more becomes of it.
-type Carry = Option<(Work, Vec<v1::RecipientResult>)>;
+type UnfinishedItem = Option<(DeliveryItem, Vec<v1::RecipientResult>)>;
 
 /// Starts a task for each connection that is wanted.
 pub(crate) async fn run_all(
@@ -78,24 +78,24 @@ async fn run(parts: Arc<Parts>, next_hop: Arc<NextHopQueue>) {
         next_hop,
         counted: true,
         dialing: true,
-        carry: None,
-        rest: None,
-        put_off: None,
-        refused: false,
-        judged: false,
-        again: false,
-        pass: None,
+        reconnect_item: None,
+        next_transaction_item: None,
+        next_host_item: None,
+        setup_rejected: false,
+        message_judged: false,
+        retry_same_host: false,
+        send_permit: None,
         has_dialed: false,
-        is_slowed: false,
+        is_throttled: false,
     };
-    worker.visit_catching_panics().await;
-    if let Some((work, results)) = worker.carry.take() {
+    worker.serve_catching_panics().await;
+    if let Some((work, results)) = worker.reconnect_item.take() {
         worker.parts.outcomes.finish(work, results, None);
     }
-    worker.depart();
-    worker.let_close().await;
+    worker.deregister();
+    worker.wait_after_close().await;
     worker.parts.connections.ended();
-    if worker.next_hop.closed(now()) {
+    if worker.next_hop.connection_closed(now()) {
         worker.parts.connections.start(&worker.next_hop);
     }
 }
@@ -108,41 +108,41 @@ struct Worker {
     counted: bool,
     dialing: bool,
     /// An item that lost its connection, which another one may serve.
-    carry: Carry,
+    reconnect_item: UnfinishedItem,
     /// An item whose other recipients the host wants in one more transaction.
-    rest: Carry,
+    next_transaction_item: UnfinishedItem,
     /// An item that a host took for nobody, which the next one may take.
-    put_off: Carry,
+    next_host_item: UnfinishedItem,
     /// The last host that was asked refuses this relay, at least with some recipients.
-    refused: bool,
+    setup_rejected: bool,
     /// It said something of the mail itself.
-    judged: bool,
+    message_judged: bool,
     /// The host that was lost may do better without PIPELINING.
-    again: bool,
+    retry_same_host: bool,
     /// For the next transaction.
-    pass: Option<Pass>,
+    send_permit: Option<SendPermit>,
     has_dialed: bool,
     /// The host has asked for patience: this connection ends, and no other host is asked.
-    is_slowed: bool,
+    is_throttled: bool,
 }
 
 impl Worker {
-    async fn visit(&mut self) {
+    async fn connect_and_serve(&mut self) {
         let config = &self.parts.configured.config;
         let found = resolve::hops(
             &self.next_hop.via,
             &self.parts.resolver,
-            &self.parts.configured.own(),
+            &self.parts.configured.own_identity(),
             config.smtp_port,
             config.ipv4_only || self.settings.ipv4_only,
             self.settings.dane,
         )
         .await;
         let route = match found {
-            Ok(Found::Route(route)) => route,
-            Ok(Found::Site(domain)) => {
-                let site = Box::pin(self.parts.dispatcher.next_hop_of(&domain)).await;
-                return self.parts.dispatcher.move_on(self.next_hop.drain(), &site);
+            Ok(Resolution::Route(route)) => route,
+            Ok(Resolution::Site(domain)) => {
+                let site = Box::pin(self.parts.dispatcher.resolve_next_hop(&domain)).await;
+                return self.parts.dispatcher.reroute(self.next_hop.drain(), &site);
             }
             Err(no) => return self.fail_unroutable(&no),
         };
@@ -151,123 +151,139 @@ impl Worker {
         // This task ended a connection to that host just before.
         let mut ended = false;
         while let Some(hop) = route.hops.get(next) {
-            self.let_close().await;
+            self.wait_after_close().await;
             if !self.next_hop.may_dial(last.is_some(), now()) {
-                return self.leave_slot();
+                return self.requeue_carried_item();
             }
             self.has_dialed = true;
             match self.dial(hop).await {
                 Err(failure) if ended && !failure.never_reached => {
                     ended = false;
-                    let leaving = self.parts.lifecycle.leaving.cancelled();
-                    let _ = tokio::time::timeout(ENDED_COUNTS_FOR, leaving).await;
+                    let leaving = self.parts.lifecycle.draining.cancelled();
+                    let _ = tokio::time::timeout(REDIAL_DELAY, leaving).await;
                 }
                 Err(failure) => {
                     ended = false;
-                    next = further::place_after_failure(&route.hops, next, &failure);
-                    match self.heed_refusal(&failure) {
-                        Heeded::No => {}
-                        Heeded::Crowded => next = route.hops.len(),
-                        Heeded::Slowed => return self.fail_slowed(&failure),
+                    next = further::next_hop_after_failure(&route.hops, next, &failure);
+                    match self.apply_session_reply_rules(&failure) {
+                        ThrottleEffect::No => {}
+                        ThrottleEffect::TooManyConnections => next = route.hops.len(),
+                        ThrottleEffect::Throttled => return self.defer_throttled(&failure),
                     }
-                    last = Some(worse(last, *failure));
+                    last = Some(failure_to_report(last, *failure));
                 }
                 Ok(connection) => {
                     last = None;
-                    self.stand(true);
+                    self.set_established(true);
                     let served = self.serve(connection, &route, next).await;
-                    self.stand(false);
-                    ended = matches!(served, Served::Worn | Served::Broken { used: true });
+                    self.set_established(false);
+                    ended = matches!(
+                        served,
+                        ServeOutcome::Reconnect | ServeOutcome::Broken { used: true }
+                    );
                     match served {
-                        _ if self.is_slowed => return,
-                        Served::Enough => return,
-                        Served::Worn if self.is_idle() => return,
-                        Served::Worn => {}
-                        Served::Broken { used } if self.carry.is_some() => {
-                            let again = used || std::mem::take(&mut self.again);
-                            next = self.place_after(&route.hops, next, again);
+                        _ if self.is_throttled => return,
+                        ServeOutcome::Done => return,
+                        ServeOutcome::Reconnect if self.is_idle() => return,
+                        ServeOutcome::Reconnect => {}
+                        ServeOutcome::Broken { used } if self.reconnect_item.is_some() => {
+                            let again = used || std::mem::take(&mut self.retry_same_host);
+                            next = self.next_hop_after_loss(&route.hops, next, again);
                         }
-                        Served::Broken { .. } => return,
+                        ServeOutcome::Broken { .. } => return,
                     }
                 }
             }
         }
         // Every host refused, or died under the item.
-        let died = self.carry.as_ref();
+        let died = self.reconnect_item.as_ref();
         let died = died.and_then(|(work, results)| work.first_open(results));
         let Some(failure) = last.as_ref().or(died) else {
             return;
         };
-        if let Some(pause) = self.all_used_up(&route.hops) {
-            return self.close(pause);
+        if let Some(pause) = self.all_quotas_exhausted(&route.hops) {
+            return self.back_off_for_quota(pause);
         }
         let why = match failure.code / 100 {
-            _ if failure.never_reached => Why::Unreached,
-            4 => Why::Asked,
-            _ => Why::Refused,
+            _ if failure.never_reached => PauseCause::Unreachable,
+            4 => PauseCause::Asked,
+            _ => PauseCause::Refused,
         };
-        if self.counted && self.next_hop.has_others(why != Why::Unreached, now()) {
-            return self.leave_to_others();
+        if self.counted
+            && self
+                .next_hop
+                .record_connect_failure(why != PauseCause::Unreachable, now())
+        {
+            return self.requeue_for_other_connections();
         }
         let text = match &last {
             Some(failure) => attempt::cause(failure),
             None => "its hosts end connections under mail".to_owned(),
         };
-        let pause = self.next_hop.failed(why, &text, now(), rand::random());
+        let pause = self
+            .next_hop
+            .record_failure(why, &text, now(), rand::random());
         match (last, pause) {
             (Some(failure), pause) => self.fail(&failure, pause.is_some(), pause),
-            (None, Some(pause)) => self.hand_back(&pause),
+            (None, Some(pause)) => self.back_off_and_release(&pause),
             (None, None) => {}
         }
     }
 
     /// Others serve the next hop: an item that lost its connection once is theirs, and one whose connections were one too many.
-    fn leave_to_others(&mut self) {
-        let theirs = |(work, results): &mut (Work, Vec<v1::RecipientResult>)| {
-            work.lost <= 1 || attempt::is_told(results)
+    fn requeue_for_other_connections(&mut self) {
+        let theirs = |(work, results): &mut (DeliveryItem, Vec<v1::RecipientResult>)| {
+            work.lost_connections <= 1 || attempt::host_deferred(results)
         };
-        if let Some((work, _)) = self.carry.take_if(theirs) {
+        if let Some((work, _)) = self.reconnect_item.take_if(theirs) {
             self.next_hop.put_back(work, now());
         }
     }
 
     /// This task may not connect any more: its item waits for the next one that may.
-    fn leave_slot(&mut self) {
-        if let Some((work, _)) = self.carry.take() {
+    fn requeue_carried_item(&mut self) {
+        if let Some((work, _)) = self.reconnect_item.take() {
             self.next_hop.put_back(work, now());
         }
     }
 
-    async fn let_close(&self) {
+    async fn wait_after_close(&self) {
         if self.has_dialed && self.next_hop.needs_slots() {
-            tokio::time::sleep(CLOSED_COUNTS_FOR).await;
+            tokio::time::sleep(SLOT_RELEASE_DELAY).await;
         }
     }
 
     /// The DNS spoke of the destinations, not of one connection: it holds for all that wait.
     fn fail_unroutable(&mut self, no: &NoRoute) {
         let judged = |destination: &str| match &self.next_hop.via {
-            RouteKey::Mx(domain) => self.parts.declared.judge(domain, no.clone()),
-            RouteKey::Site(_) => self.parts.declared.judge(destination, no.of(destination)),
+            RouteKey::Mx(domain) => self.parts.declared.soften_loop_error(domain, no.clone()),
+            RouteKey::Site(_) => self
+                .parts
+                .declared
+                .soften_loop_error(destination, no.for_domain(destination)),
             RouteKey::Fixed(_) | RouteKey::SmartHosts(_) => no.clone(),
         };
-        let text = no.of("the domain").text;
-        let failed = || (self.next_hop).failed(Why::Unreached, &text, now(), rand::random());
+        let text = no.for_domain("the domain").text;
+        let failed = || {
+            (self.next_hop).record_failure(PauseCause::Unreachable, &text, now(), rand::random())
+        };
         if let Some(pause) = (!no.permanent).then(failed).flatten() {
-            self.pause(&pause);
+            self.announce_backoff(&pause);
         }
         if no.permanent && matches!(self.next_hop.via, RouteKey::Site(_)) {
             // Their domains may have other hosts by now.
-            for work in self.next_hop.drain_older(ROUTE_TRUSTED_FOR, now()) {
-                self.parts.outcomes.give_up(work.item, lease::Stop::Fenced);
+            for work in self.next_hop.drain_older(ROUTE_MAX_AGE, now()) {
+                self.parts
+                    .outcomes
+                    .give_up(work.item, lease::StopReason::Fenced);
             }
         }
         let mut known: HashMap<String, v1::RecipientResult> = HashMap::new();
         for work in self.next_hop.drain() {
             let result = known.entry(work.destination().to_owned());
             let result = result.or_insert_with_key(|to| attempt::unroutable(&judged(to)));
-            let results = work.all(result);
-            self.wait(work, results);
+            let results = work.results_for_all(result);
+            self.settle_unsent(work, results);
         }
     }
 
@@ -275,17 +291,17 @@ impl Worker {
     /// whatever it says, has refused the connection and not the mail, which it was not offered.
     fn fail(&mut self, result: &v1::RecipientResult, all: bool, pause: Option<Pause>) {
         if let Some(pause) = &pause {
-            self.pause(pause);
+            self.announce_backoff(pause);
         }
         let result = v1::RecipientResult {
             never_reached: true,
             ..result.clone()
         };
         // An item that reached a host reports what happened there.
-        let carried = self.carry.take();
+        let carried = self.reconnect_item.take();
         let is_carried = carried.is_some();
         if let Some((work, results)) = carried {
-            self.wait(work, results);
+            self.settle_unsent(work, results);
         }
         let mut waiting = if all {
             self.next_hop.drain()
@@ -296,31 +312,36 @@ impl Worker {
             waiting.extend(self.next_hop.pop());
         }
         for work in waiting {
-            let results = work.all(&result);
-            self.wait(work, results);
+            let results = work.results_for_all(&result);
+            self.settle_unsent(work, results);
         }
     }
 
     /// It goes back with the reason. What waits for a smart host is tried again when that takes mail.
-    fn wait(&self, work: Work, results: Vec<v1::RecipientResult>) {
+    fn settle_unsent(&self, work: DeliveryItem, results: Vec<v1::RecipientResult>) {
         match self.next_hop.via {
-            RouteKey::SmartHosts(_) => self.next_hop.hold(&work),
-            _ => self.next_hop.note(&work, &results),
+            RouteKey::SmartHosts(_) => self.next_hop.track_unattempted(&work),
+            _ => self.next_hop.track_results(&work, &results),
         }
-        self.parts.sites.doubt(work.destination());
+        self.parts.sites.invalidate(work.destination());
         self.parts.outcomes.finish(work, results, None);
     }
 
     /// The attempt has come to these results.
-    fn end_attempt(&self, work: Work, results: Vec<v1::RecipientResult>, hop: Option<&Hop>) {
-        self.next_hop.note(&work, &results);
+    fn end_attempt(
+        &self,
+        work: DeliveryItem,
+        results: Vec<v1::RecipientResult>,
+        hop: Option<&Hop>,
+    ) {
+        self.next_hop.track_results(&work, &results);
         if results
             .iter()
             .any(|one| one.verdict() == v1::Verdict::Deferred)
         {
-            self.parts.sites.doubt(work.destination());
-            if self.is_slowed {
-                self.follow_when_taken(&work);
+            self.parts.sites.invalidate(work.destination());
+            if self.is_throttled {
+                self.retry_when_accepting(&work);
             }
         }
         self.parts.outcomes.finish(work, results, hop);
@@ -328,30 +349,32 @@ impl Worker {
 
     /// No item waits for a connection.
     fn is_idle(&self) -> bool {
-        self.next_hop.is_empty() && self.carry.is_none()
+        self.next_hop.is_empty() && self.reconnect_item.is_none()
     }
 
     /// The next hop is left alone for what became of some items. That says nothing of the others, and may name whose they are: those that
     /// wait go back to the queue untried, as what comes during the pause does.
-    fn hand_back(&mut self, pause: &Pause) {
-        self.pause(pause);
+    fn back_off_and_release(&mut self, pause: &Pause) {
+        self.announce_backoff(pause);
         for work in self.next_hop.drain() {
-            self.parts.dispatcher.put_off(&self.next_hop, work, pause);
+            self.parts
+                .dispatcher
+                .defer_for_backoff(&self.next_hop, work, pause);
         }
     }
 
     /// The next hop is left alone: the queue hears of it.
-    fn pause(&self, pause: &Pause) {
-        let reason = self.parts.configured.log_addresses().of(&pause.text);
-        tracing::warn!(site = %self.next_hop.via, pause = ?pause.time, %reason, "the next hop is left alone for a while");
+    fn announce_backoff(&self, pause: &Pause) {
+        let reason = self.parts.configured.log_addresses().redact(&pause.text);
+        tracing::warn!(site = %self.next_hop.via, pause = ?pause.duration, %reason, "the next hop is left alone for a while");
         metrics::counter!("postroad_dead_sites_total").increment(1);
         let mut destinations = self.next_hop.waiting_destinations();
-        let carried = self.carry.iter();
+        let carried = self.reconnect_item.iter();
         destinations.extend(carried.map(|(work, _)| work.destination().to_string()));
         for destination in destinations {
             self.parts
                 .dispatcher
-                .say_busy(&self.next_hop, &destination, pause);
+                .report_backoff(&self.next_hop, &destination, pause);
         }
     }
 
@@ -359,16 +382,16 @@ impl Worker {
     async fn transact(
         &mut self,
         connection: &mut Connection,
-        work: Work,
+        work: DeliveryItem,
         used: bool,
     ) -> Option<bool> {
-        let (work, mut pass) = self.with_pass(work).await?;
+        let (work, mut pass) = self.with_send_permit(work).await?;
         let start = now();
-        let (work, admitted) = self.admit(&connection.hop, work).await?;
+        let (work, admitted) = self.charge_quota(&connection.hop, work).await?;
         let suspect = Suspect::from(&work);
         let preparing = Box::pin(self.prepare(connection, &work));
         let prepared = self.parts.suspects.parse(suspect, preparing).await;
-        let prepare::Prepared {
+        let prepare::PreparedTransaction {
             transaction,
             mut fields,
             mut body,
@@ -378,24 +401,24 @@ impl Worker {
         } = match prepared {
             Ok(prepared) => prepared,
             Err(result) => {
-                self.give_back(&connection.hop, admitted, None);
-                let results = work.all(&result);
+                self.refund_quota(&connection.hop, admitted, None);
+                let results = work.results_for_all(&result);
                 self.end_attempt(work, results, None);
                 return None;
             }
         };
-        let _sending = self.parts.suspects.send(suspect);
+        let _sending = self.parts.suspects.begin_sending(suspect);
         connection.answer(Answer::Send(Box::new(transaction)));
-        pass.sent();
-        let mut stopped: Option<Halt> = None;
+        pass.mark_sent();
+        let mut stopped: Option<AbortReason> = None;
         loop {
-            let at = |connection: &Connection| At {
+            let at = |connection: &Connection| AttemptInfo {
                 selectors: selectors.clone(),
-                ..connection.at(start)
+                ..connection.attempt_info(start)
             };
             let event = connection.next(pass.overdue()).await;
             if !matches!(event, Event::Ask(Question::Next)) {
-                pass.answered();
+                pass.mark_answered();
             }
             match event {
                 Event::Ask(Question::Next) | Event::Interrupted => {}
@@ -409,11 +432,11 @@ impl Worker {
                         connection.answer(Answer::Body { bytes, last });
                     }
                     Err(text) => {
-                        stopped = Some(Halt::Trouble(text));
+                        stopped = Some(AbortReason::LocalError(text));
                         connection.answer(Answer::Abort);
                     }
                 },
-                Event::Ask(Question::PastDot) => {
+                Event::Ask(Question::ConfirmFinalDot) => {
                     connection.flush_if_long().await;
                     match self.pass_dot(&work, &body, &connection.hop, &at(connection)) {
                         Ok(()) => connection.answer(Answer::Proceed),
@@ -425,23 +448,23 @@ impl Worker {
                 }
                 Event::Done(outcome) => {
                     let at = at(connection);
-                    self.give_back(&connection.hop, admitted, Some(&outcome));
+                    self.refund_quota(&connection.hop, admitted, Some(&outcome));
                     if connection.lost_count() {
-                        self.next_hop.speak_one_by_one(now());
-                        self.again = true;
+                        self.next_hop.disable_pipelining(now());
+                        self.retry_same_host = true;
                     }
-                    connection.took |= attempt::is_taken(&outcome);
+                    connection.has_delivered |= attempt::any_accepted(&outcome);
                     if has_substitute && stopped.is_none() && null_sender::is_refused(&outcome) {
                         self.retry_with_sender(work, &outcome, &at, &connection.hop);
                     } else {
-                        self.ended(work, &outcome, stopped, &at, connection);
+                        self.handle_transaction_end(work, &outcome, stopped, &at, connection);
                     }
                     drop(pass);
-                    return self.after(connection, used).await;
+                    return self.finish_transaction(connection, used).await;
                 }
                 Event::Broken(_) | Event::Closed | Event::StartTls => {
                     // The session says what became of a transaction before it ends; this is for a defect in it.
-                    let results = work.all(
+                    let results = work.results_for_all(
                         &at(connection).deferred("4.4.2", "the session ended without an outcome"),
                     );
                     self.end_attempt(work, results, Some(&connection.hop));
@@ -455,20 +478,21 @@ impl Worker {
     fn is_outdated(&self, connection: &Connection) -> bool {
         let login = connection.login.as_ref();
         login.is_some_and(|login| !self.parts.logins.is_current(login))
-            || self.has_other_trust(connection)
+            || self.trust_changed(connection)
     }
 
-    fn stand(&mut self, standing: bool) {
+    fn set_established(&mut self, standing: bool) {
         if self.counted && self.dialing == standing {
-            let more = self.next_hop.standing(standing, now());
+            let more = self.next_hop.set_established(standing, now());
             self.dialing = !standing;
             (0..more).for_each(|_| self.parts.connections.start(&self.next_hop));
         }
     }
 
     /// The next hop counts this task's connection no more, and starts another one where items wait that nobody else will take.
-    fn depart(&mut self) {
-        if std::mem::take(&mut self.counted) && self.next_hop.ended(self.dialing, now()) {
+    fn deregister(&mut self) {
+        if std::mem::take(&mut self.counted) && self.next_hop.connection_ended(self.dialing, now())
+        {
             self.parts.connections.start(&self.next_hop);
         }
     }

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_servers_are_written_in_many_ways() {
+    fn parses_name_server_address_forms() {
         for (text, expected) in [
             ("192.0.2.1", "192.0.2.1:53"),
             (" 192.0.2.1:5353 ", "192.0.2.1:5353"),

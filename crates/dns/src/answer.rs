@@ -16,7 +16,7 @@ pub struct MxHost {
 /// What the DNS says of a domain's mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MxAnswer {
-    /// The MX hosts, lowest preference first; never empty. Shuffle equal preferences with [`order`].
+    /// The MX hosts, lowest preference first; never empty. Shuffle equal preferences with [`order_by_preference`].
     Hosts(Vec<MxHost>),
     /// The domain takes no mail (a null MX, RFC 7505).
     Null,
@@ -31,7 +31,7 @@ pub enum MxAnswer {
 impl MxAnswer {
     /// Makes an answer of the records (preference, host) found. A host that is not "." beside a null MX wins:
     /// RFC 7505 section 3 forbids the mixture, and delivering is the safer reading.
-    pub fn of_records(records: impl IntoIterator<Item = (u16, String)>) -> MxAnswer {
+    pub fn from_records(records: impl IntoIterator<Item = (u16, String)>) -> MxAnswer {
         let mut null = false;
         let mut hosts = Vec::new();
         for (preference, host) in records {
@@ -67,7 +67,7 @@ pub enum AddressAnswer {
 
 /// Shuffles hosts of equal preference and leaves the preferences in order: "the sender-SMTP MUST randomize them to
 /// spread the load" (RFC 5321 section 5.1).
-pub fn order(hosts: &mut [MxHost], random: &mut impl rand::Rng) {
+pub fn order_by_preference(hosts: &mut [MxHost], random: &mut impl rand::Rng) {
     hosts.sort_by_key(|host| host.preference);
     for group in hosts.chunk_by_mut(|a, b| a.preference == b.preference) {
         for last in (1..group.len()).rev() {
@@ -96,7 +96,7 @@ mod tests {
     use rand::SeedableRng;
 
     fn records(list: &[(u16, &str)]) -> MxAnswer {
-        MxAnswer::of_records(list.iter().map(|(p, h)| (*p, h.to_string())))
+        MxAnswer::from_records(list.iter().map(|(p, h)| (*p, h.to_string())))
     }
 
     #[test]
@@ -131,7 +131,7 @@ mod tests {
             else {
                 panic!("records give hosts");
             };
-            order(&mut hosts, &mut random);
+            order_by_preference(&mut hosts, &mut random);
             firsts.insert(hosts[0].host.clone());
             assert_eq!(hosts[3].host, "z");
         }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn families_take_turns() {
+    fn address_families_are_interleaved() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
         let mixed = interleave(
             vec![ip("192.0.2.1"), ip("192.0.2.2"), ip("192.0.2.3")],

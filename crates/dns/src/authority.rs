@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 
 use crate::address::DNS_PORT;
 use crate::exchange::Question;
-use crate::lookup::Missing;
+use crate::lookup::LookupMiss;
 use crate::network::Network;
 use crate::records::Dnssec;
-use crate::{AddressAnswer, Error, machine, name as names};
+use crate::{AddressAnswer, Error, name as names, system_settings};
 
 /// Servers of one zone that are asked; the root has 13, and no zone needs more.
 const SERVERS_MAX: usize = 13;
@@ -41,17 +41,17 @@ pub enum TxtAnswer {
 
 /// Asks the servers of zones. Nothing is remembered: who asks wants to know how it is now.
 #[derive(Debug)]
-pub struct Authorities {
+pub struct AuthoritativeResolver {
     network: Network,
     port: u16,
     may_ask: fn(IpAddr) -> bool,
 }
 
-impl Authorities {
+impl AuthoritativeResolver {
     /// Finds servers by the name servers of `/etc/resolv.conf`.
-    pub fn system() -> Authorities {
-        Authorities {
-            network: Network::of_system(machine(), false),
+    pub fn system() -> AuthoritativeResolver {
+        AuthoritativeResolver {
+            network: Network::from_system(system_settings(), false),
             port: DNS_PORT,
             may_ask: |_| true,
         }
@@ -61,26 +61,26 @@ impl Authorities {
     ///
     /// # Errors
     /// When there is none.
-    pub fn with_name_servers(servers: &[SocketAddr]) -> Result<Authorities, Error> {
+    pub fn with_name_servers(servers: &[SocketAddr]) -> Result<AuthoritativeResolver, Error> {
         if servers.is_empty() {
             return Err(Error::NoServer);
         }
-        Ok(Authorities {
-            network: Network::with_name_servers(machine(), servers, false, None),
+        Ok(AuthoritativeResolver {
+            network: Network::with_name_servers(system_settings(), servers, false, None),
             port: DNS_PORT,
             may_ask: |_| true,
         })
     }
 
     /// The servers of zones are at another port: in tests.
-    pub fn at_port(mut self, port: u16) -> Authorities {
+    pub fn at_port(mut self, port: u16) -> AuthoritativeResolver {
         self.port = port;
         self
     }
 
     /// Asks the servers of zones only at addresses that `may_ask` accepts. A zone's owner chooses
     /// these addresses. The resolvers are not restricted.
-    pub fn restricted_to(mut self, may_ask: fn(IpAddr) -> bool) -> Authorities {
+    pub fn restricted_to(mut self, may_ask: fn(IpAddr) -> bool) -> AuthoritativeResolver {
         self.may_ask = may_ask;
         self
     }
@@ -104,12 +104,12 @@ impl Authorities {
     async fn follow(&self, name: &Name, aliases: &mut u8) -> Vec<(String, TxtAnswer)> {
         let servers = match self.servers(name).await {
             Ok(servers) => servers,
-            Err(why) => return vec![(name.to_string(), TxtAnswer::TempFail(why))],
+            Err(reason) => return vec![(name.to_string(), TxtAnswer::TempFail(reason))],
         };
         let mut answers = Vec::new();
         let mut targets: Vec<Name> = Vec::new();
-        for (server, said) in self.ask_all(servers, name).await {
-            match said {
+        for (server, response) in self.ask_all(servers, name).await {
+            match response {
                 ServerAnswer::Answer(answer) => answers.push((server, answer)),
                 ServerAnswer::Alias(target) if !targets.contains(&target) => targets.push(target),
                 ServerAnswer::Alias(_) => {}
@@ -117,8 +117,8 @@ impl Authorities {
         }
         for target in targets {
             if *aliases == 0 {
-                let why = format!("more than {ALIASES_MAX} aliases would have to be followed");
-                answers.push((target.to_string(), TxtAnswer::TempFail(why)));
+                let reason = format!("more than {ALIASES_MAX} aliases would have to be followed");
+                answers.push((target.to_string(), TxtAnswer::TempFail(reason)));
                 continue;
             }
             *aliases -= 1;
@@ -146,8 +146,10 @@ impl Authorities {
                         return Ok(servers);
                     }
                 }
-                Err(Missing::Records | Missing::Name) => {}
-                Err(Missing::Answer(why)) => return Err(format!("servers of {apex}: {why}")),
+                Err(LookupMiss::Records | LookupMiss::Name) => {}
+                Err(LookupMiss::Failed(reason)) => {
+                    return Err(format!("servers of {apex}: {reason}"));
+                }
             }
             apex = apex.base_name();
         }
@@ -156,25 +158,25 @@ impl Authorities {
 
     /// Asks all servers at once.
     async fn ask_all(&self, servers: Vec<Name>, name: &Name) -> Vec<(String, ServerAnswer)> {
-        let mut asked = JoinSet::new();
-        let mut said: Vec<(String, ServerAnswer)> = Vec::new();
+        let mut tasks = JoinSet::new();
+        let mut responses: Vec<(String, ServerAnswer)> = Vec::new();
         for server in servers {
             let host = server.to_ascii().trim_end_matches('.').to_owned();
-            let none = |why: String| ServerAnswer::Answer(TxtAnswer::TempFail(why));
+            let none = |reason: String| ServerAnswer::Answer(TxtAnswer::TempFail(reason));
             let mut addresses = match self.network.addresses(&host).await {
                 AddressAnswer::Found(addresses) => addresses,
                 AddressAnswer::NoAddress | AddressAnswer::NoDomain => {
-                    said.push((host, none("it has no address".into())));
+                    responses.push((host, none("it has no address".into())));
                     continue;
                 }
-                AddressAnswer::TempFail(why) => {
-                    said.push((host, none(why)));
+                AddressAnswer::TempFail(reason) => {
+                    responses.push((host, none(reason)));
                     continue;
                 }
             };
             addresses.retain(|address| (self.may_ask)(*address));
             if addresses.is_empty() {
-                said.push((host, none("its address is not allowed".into())));
+                responses.push((host, none("its address is not allowed".into())));
                 continue;
             }
             let (name, port) = (name.clone(), self.port);
@@ -183,27 +185,27 @@ impl Authorities {
                 recursive: false,
                 dnssec: Dnssec::Ignored,
             };
-            asked.spawn(async move {
-                let mut why = String::new();
+            tasks.spawn(async move {
+                let mut reason = String::new();
                 for address in addresses.into_iter().take(ADDRESSES_MAX) {
                     let server = SocketAddr::new(address, port);
-                    match question.ask_zone(server).await {
-                        Ok(message) => match read(&message, &name) {
-                            ServerAnswer::Answer(TxtAnswer::TempFail(text)) => why = text,
-                            said => return (host, said),
+                    match question.ask_authoritative(server).await {
+                        Ok(message) => match interpret_response(&message, &name) {
+                            ServerAnswer::Answer(TxtAnswer::TempFail(text)) => reason = text,
+                            responses => return (host, responses),
                         },
-                        Err(text) => why = format!("{address} {text}"),
+                        Err(text) => reason = format!("{address} {text}"),
                     }
                 }
-                (host, none(why))
+                (host, none(reason))
             });
         }
-        while let Some(one) = asked.join_next().await {
+        while let Some(one) = tasks.join_next().await {
             // A task that panicked is a bug; the server then said nothing.
-            said.extend(one.ok());
+            responses.extend(one.ok());
         }
-        said.sort_by(|a, b| a.0.cmp(&b.0));
-        said
+        responses.sort_by(|a, b| a.0.cmp(&b.0));
+        responses
     }
 }
 
@@ -216,8 +218,8 @@ enum ServerAnswer {
 }
 
 /// What an answer means: only what the server stands for counts.
-fn read(message: &Message, name: &Name) -> ServerAnswer {
-    let none = |why: String| ServerAnswer::Answer(TxtAnswer::TempFail(why));
+fn interpret_response(message: &Message, name: &Name) -> ServerAnswer {
+    let none = |reason: String| ServerAnswer::Answer(TxtAnswer::TempFail(reason));
     match message.metadata.response_code {
         ResponseCode::NoError | ResponseCode::NXDomain => {}
         other => return none(format!("it answered {other}")),
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_server_stands_for_says_that_a_record_is_missing() {
+    fn only_authoritative_response_proves_absence() {
         let asked = name("s.test.");
         for (code, authoritative) in [
             (ResponseCode::ServFail, true),
@@ -289,20 +291,20 @@ mod tests {
             (ResponseCode::NoError, false),
             (ResponseCode::NXDomain, false),
         ] {
-            let said = read(&answer(code, authoritative, Vec::new()), &asked);
+            let said = interpret_response(&answer(code, authoritative, Vec::new()), &asked);
             assert!(
                 matches!(said, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
                 "{code}, {authoritative}: {said:?}"
             );
         }
         for code in [ResponseCode::NoError, ResponseCode::NXDomain] {
-            let said = read(&answer(code, true, Vec::new()), &asked);
+            let said = interpret_response(&answer(code, true, Vec::new()), &asked);
             assert_eq!(said, ServerAnswer::Answer(TxtAnswer::Missing));
         }
     }
 
     #[test]
-    fn strings_are_joined_and_aliases_followed_within_an_answer_and_out_of_it() {
+    fn joins_txt_strings_and_follows_cnames() {
         let asked = name("s.test.");
         let records = vec![
             alias("s.test.", "t.test."),
@@ -311,7 +313,7 @@ mod tests {
             txt("u.test.", 1, &["a stranger's"]),
         ];
         assert_eq!(
-            read(&answer(ResponseCode::NoError, true, records), &asked),
+            interpret_response(&answer(ResponseCode::NoError, true, records), &asked),
             ServerAnswer::Answer(TxtAnswer::Found {
                 texts: vec!["v=DKIM1".into(), "other".into()],
                 ttl: 60
@@ -319,11 +321,11 @@ mod tests {
         );
         let records = vec![alias("s.test.", "t.example.")];
         assert_eq!(
-            read(&answer(ResponseCode::NoError, true, records), &asked),
+            interpret_response(&answer(ResponseCode::NoError, true, records), &asked),
             ServerAnswer::Alias(name("t.example."))
         );
         let circle = vec![alias("s.test.", "t.test."), alias("t.test.", "s.test.")];
-        let said = read(&answer(ResponseCode::NoError, true, circle), &asked);
+        let said = interpret_response(&answer(ResponseCode::NoError, true, circle), &asked);
         assert!(
             matches!(said, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
             "{said:?}"

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 use std::pin::pin;
 
-use crate::lookup::IPV6_PATIENCE;
-use crate::records::{Data, Dnssec, Type};
+use crate::lookup::IPV6_EXTRA_WAIT;
+use crate::records::{Dnssec, RecordValue, Type};
 use crate::{
-    AddressAnswer, Answer, MxAnswer, Resolver, Source, Tlsa, Validated, interleave, name, now,
+    AddressAnswer, Answer, MxAnswer, Resolver, Source, Tlsa, Validated, current_network,
+    interleave, name,
 };
 
 /// What the DNS says of the certificates of a host.
@@ -35,29 +36,29 @@ impl Resolver {
             // Some servers say that of every question but the one for addresses.
             match self.published_addresses(domain).await.answer {
                 AddressAnswer::Found(_) => return found.map(|_| MxAnswer::NoMx),
-                AddressAnswer::TempFail(why) => {
-                    return Validated::insecure(MxAnswer::TempFail(why));
+                AddressAnswer::TempFail(reason) => {
+                    return Validated::insecure(MxAnswer::TempFail(reason));
                 }
                 AddressAnswer::NoAddress | AddressAnswer::NoDomain => {}
             }
         }
         found.map(|answer| match answer {
             Answer::Found(records) => {
-                MxAnswer::of_records(records.into_iter().filter_map(|data| match data {
-                    Data::Mx(mx) => Some((mx.preference, mx.host)),
+                MxAnswer::from_records(records.into_iter().filter_map(|data| match data {
+                    RecordValue::Mx(mx) => Some((mx.preference, mx.host)),
                     _ => None,
                 }))
             }
             Answer::NoRecords => MxAnswer::NoMx,
             Answer::NoDomain => MxAnswer::NoDomain,
-            Answer::TempFail(why) => MxAnswer::TempFail(why),
+            Answer::TempFail(reason) => MxAnswer::TempFail(reason),
         })
     }
 
     /// What [`Resolver::addresses`] says, and whether it is secure. What the hosts file says never is.
     pub async fn validated_addresses(&self, host: &str) -> Validated<AddressAnswer> {
         if let Source::Network(network) = &self.source {
-            let settings = now(network).system().settings();
+            let settings = current_network(network).system().settings();
             if name::is_localhost(host) || settings.hosts.addresses(host).is_some() {
                 return Validated::insecure(self.addresses(host).await);
             }
@@ -71,14 +72,14 @@ impl Resolver {
         let (v4, v6) = tokio::select! {
             v4 = &mut v4 => {
                 let v6 = match v4.answer {
-                    Answer::Found(_) => tokio::time::timeout(IPV6_PATIENCE, v6).await.ok(),
+                    Answer::Found(_) => tokio::time::timeout(IPV6_EXTRA_WAIT, v6).await.ok(),
                     _ => Some(v6.await),
                 };
                 (v4, v6.unwrap_or(Validated::insecure(Answer::NoRecords)))
             }
             v6 = &mut v6 => (v4.await, v6),
         };
-        both(v4, v6)
+        merge_families(v4, v6)
     }
 
     /// The TLSA records at a name such as `_25._tcp.mx.example`, and whether the answer is secure.
@@ -86,7 +87,7 @@ impl Resolver {
         let found = self.records(name, Type::Tlsa, Dnssec::Asked).await;
         found.map(|answer| {
             answer.filter_map(|data| match data {
-                Data::Tlsa(record) => Some(record),
+                RecordValue::Tlsa(record) => Some(record),
                 _ => None,
             })
         })
@@ -96,14 +97,14 @@ impl Resolver {
     pub async fn host_tlsa(&self, host: &str, port: u16) -> HostTlsa {
         let bases = match self.tlsa_bases(host).await {
             Ok(bases) => bases,
-            Err(why) => return HostTlsa::TempFail(why),
+            Err(reason) => return HostTlsa::TempFail(reason),
         };
         let mut none = HostTlsa::Insecure;
         // RFC 7672 section 2.2.3: the first base with secure records counts. An alias of the TLSA name changes no base.
         for base in bases {
             let found = self.tlsa(&format!("_{port}._tcp.{base}")).await;
             none = match (found.answer, found.secure) {
-                (Answer::TempFail(why), _) => return HostTlsa::TempFail(why),
+                (Answer::TempFail(reason), _) => return HostTlsa::TempFail(reason),
                 (Answer::Found(records), true) => return HostTlsa::Secure { base, records },
                 (_, true) => HostTlsa::Absent,
                 (_, false) => HostTlsa::Insecure,
@@ -116,8 +117,8 @@ impl Resolver {
     async fn tlsa_bases(&self, host: &str) -> Result<Vec<String>, String> {
         let own = host.trim_end_matches('.').to_ascii_lowercase();
         let addresses = self.validated_addresses(host).await;
-        if let AddressAnswer::TempFail(why) = addresses.answer {
-            return Err(why);
+        if let AddressAnswer::TempFail(reason) = addresses.answer {
+            return Err(reason);
         }
         Ok(match (addresses.expanded, addresses.secure) {
             (None, true) => vec![own],
@@ -127,7 +128,7 @@ impl Resolver {
             (Some(_), false) => {
                 let alias = self.records(host, Type::Cname, Dnssec::Asked).await;
                 match (alias.answer, alias.secure) {
-                    (Answer::TempFail(why), _) => return Err(why),
+                    (Answer::TempFail(reason), _) => return Err(reason),
                     (_, true) => vec![own],
                     (_, false) => Vec::new(),
                 }
@@ -137,13 +138,16 @@ impl Resolver {
 }
 
 /// One family's failure neither hides the other's addresses nor makes them insecure.
-fn both(v4: Validated<Answer<Data>>, v6: Validated<Answer<Data>>) -> Validated<AddressAnswer> {
-    let addresses = |family: &Validated<Answer<Data>>| -> Vec<IpAddr> {
+fn merge_families(
+    v4: Validated<Answer<RecordValue>>,
+    v6: Validated<Answer<RecordValue>>,
+) -> Validated<AddressAnswer> {
+    let addresses = |family: &Validated<Answer<RecordValue>>| -> Vec<IpAddr> {
         let Answer::Found(records) = &family.answer else {
             return Vec::new();
         };
-        let address = |data: &Data| match data {
-            Data::Address(address) => Some(*address),
+        let address = |data: &RecordValue| match data {
+            RecordValue::Address(address) => Some(*address),
             _ => None,
         };
         records.iter().filter_map(address).collect()
@@ -158,7 +162,9 @@ fn both(v4: Validated<Answer<Data>>, v6: Validated<Answer<Data>>) -> Validated<A
         (Answer::Found(_), _) | (_, Answer::Found(_)) => {
             AddressAnswer::Found(interleave(of_v4, of_v6))
         }
-        (Answer::TempFail(why), _) | (_, Answer::TempFail(why)) => AddressAnswer::TempFail(why),
+        (Answer::TempFail(reason), _) | (_, Answer::TempFail(reason)) => {
+            AddressAnswer::TempFail(reason)
+        }
         (Answer::NoDomain, Answer::NoDomain) => AddressAnswer::NoDomain,
         _ => AddressAnswer::NoAddress,
     };

@@ -15,16 +15,16 @@ use crate::records::Dnssec;
 /// How long a server of a zone is waited for.
 const ZONE_TIMEOUT: Duration = Duration::from_secs(3);
 /// UDP loses packets: the question is sent again after this long, and the answer to either counts.
-const SENT_AGAIN: Duration = Duration::from_millis(1500);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(1500);
 /// A firewall that bars TCP says nothing; the same question then goes with EDNS.
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Octets of an answer over UDP that EDNS makes room for: what passes every path in one piece (DNS flag day 2020).
-const EDNS_OCTETS: u16 = 1232;
+const EDNS_PAYLOAD_BYTES: u16 = 1232;
 /// Octets of a packet that is read; none is asked for that comes near.
-const PACKET_OCTETS: usize = 4096;
+const PACKET_BYTES: usize = 4096;
 /// Bits of the third octet of a header: this is an answer; it was cut.
-const IS_ANSWER: u8 = 0x80;
-const IS_CUT: u8 = 0x02;
+const FLAG_RESPONSE: u8 = 0x80;
+const FLAG_TRUNCATED: u8 = 0x02;
 
 /// What is asked.
 #[derive(Clone, Debug)]
@@ -43,13 +43,13 @@ enum Packet {
     /// An answer that did not fit; what is left of it may not even be readable.
     Cut,
     /// Not sent by whom was asked, or to another question.
-    Foreign,
+    Unrelated,
 }
 
 impl Question {
     /// What a server of a zone says, whatever it is; the text says why it said nothing. It is asked with EDNS, and without where
     /// it does not know that, or keeps silent.
-    pub(crate) async fn ask_zone(&self, server: SocketAddr) -> Result<Message, String> {
+    pub(crate) async fn ask_authoritative(&self, server: SocketAddr) -> Result<Message, String> {
         let knows_no_edns = |answer: &Message| {
             let code = answer.metadata.response_code;
             matches!(
@@ -70,7 +70,7 @@ impl Question {
         edns: bool,
         limit: Duration,
     ) -> Result<Message, String> {
-        match timeout(limit, self.put(server, edns)).await {
+        match timeout(limit, self.exchange(server, edns)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 Err("refuses the connection: no name server listens there".into())
@@ -83,7 +83,7 @@ impl Question {
         }
     }
 
-    async fn put(&self, server: SocketAddr, edns: bool) -> io::Result<Message> {
+    async fn exchange(&self, server: SocketAddr, edns: bool) -> io::Result<Message> {
         let question = self.message(edns);
         if let Some(answer) = by_udp(server, &question).await? {
             return Ok(answer);
@@ -111,7 +111,7 @@ impl Question {
         message.add_query(self.query.clone());
         if edns {
             let mut edns = Edns::new();
-            edns.set_max_payload(EDNS_OCTETS);
+            edns.set_max_payload(EDNS_PAYLOAD_BYTES);
             message.set_edns(edns);
         }
         message
@@ -124,30 +124,30 @@ async fn by_udp(server: SocketAddr, question: &Message) -> io::Result<Option<Mes
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    let octets = question.to_vec().map_err(io::Error::other)?;
+    let bytes = question.to_vec().map_err(io::Error::other)?;
     let socket = UdpSocket::bind(own).await?;
     // Connected: nobody else's packets come in.
     socket.connect(server).await?;
-    let mut packet = vec![0; PACKET_OCTETS];
+    let mut packet = vec![0; PACKET_BYTES];
     loop {
-        socket.send(&octets).await?;
-        let again = Instant::now() + SENT_AGAIN;
+        socket.send(&bytes).await?;
+        let again = Instant::now() + RETRANSMIT_INTERVAL;
         while let Ok(length) = timeout_at(again, socket.recv(&mut packet)).await {
             match read(&packet[..length?], question)? {
                 Packet::Answer(answer) => return Ok(Some(answer)),
                 Packet::Cut => return Ok(None),
-                Packet::Foreign => {}
+                Packet::Unrelated => {}
             }
         }
     }
 }
 
 async fn by_tcp(server: SocketAddr, question: &Message) -> io::Result<Message> {
-    let octets = question.to_vec().map_err(io::Error::other)?;
-    let length = u16::try_from(octets.len()).map_err(io::Error::other)?;
+    let bytes = question.to_vec().map_err(io::Error::other)?;
+    let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     let mut stream = TcpStream::connect(server).await?;
     stream
-        .write_all(&[&length.to_be_bytes()[..], &octets].concat())
+        .write_all(&[&length.to_be_bytes()[..], &bytes].concat())
         .await?;
     let length = usize::from(stream.read_u16().await?);
     let mut answer = vec![0; length];
@@ -155,28 +155,28 @@ async fn by_tcp(server: SocketAddr, question: &Message) -> io::Result<Message> {
     match read(&answer, question)? {
         Packet::Answer(answer) => Ok(answer),
         Packet::Cut => Err(io::Error::other("the answer was cut")),
-        Packet::Foreign => Err(io::Error::other("the answer is to another question")),
+        Packet::Unrelated => Err(io::Error::other("the answer is to another question")),
     }
 }
 
-fn read(octets: &[u8], question: &Message) -> io::Result<Packet> {
-    let [high, low, flags, ..] = octets else {
-        return Ok(Packet::Foreign);
+fn read(bytes: &[u8], question: &Message) -> io::Result<Packet> {
+    let [high, low, flags, ..] = bytes else {
+        return Ok(Packet::Unrelated);
     };
-    if u16::from_be_bytes([*high, *low]) != question.metadata.id || flags & IS_ANSWER == 0 {
-        return Ok(Packet::Foreign);
+    if u16::from_be_bytes([*high, *low]) != question.metadata.id || flags & FLAG_RESPONSE == 0 {
+        return Ok(Packet::Unrelated);
     }
-    if flags & IS_CUT != 0 {
+    if flags & FLAG_TRUNCATED != 0 {
         return Ok(Packet::Cut);
     }
-    let answer = Message::from_vec(octets).map_err(|error| {
+    let answer = Message::from_vec(bytes).map_err(|error| {
         io::Error::other(format!("gives an answer that cannot be read ({error})"))
     })?;
     // A server that cannot read the question may leave it out (RFC 1035 section 4.1.1, format error).
     Ok(
         match answer.queries.is_empty() || answer.queries == question.queries {
             true => Packet::Answer(answer),
-            false => Packet::Foreign,
+            false => Packet::Unrelated,
         },
     )
 }

@@ -8,7 +8,7 @@
 //! Records of one type come as an [`Answer`], which tells the same cases apart. For DANE an answer is [`Validated`]: it says
 //! whether the name servers, which must validate DNSSEC themselves, found it secure.
 //!
-//! [`Authorities`] asks the servers of a zone themselves, for who must know whether a record is published everywhere.
+//! [`AuthoritativeResolver`] asks the servers of a zone themselves, for who must know whether a record is published everywhere.
 //!
 //! The types to know are [`Resolver`], [`MxAnswer`] and, in tests, [`Scripted`].
 
@@ -32,8 +32,8 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 
 pub use address::parse_server;
-pub use answer::{AddressAnswer, MxAnswer, MxHost, interleave, order};
-pub use authority::{Authorities, TxtAnswer};
+pub use answer::{AddressAnswer, MxAnswer, MxHost, interleave, order_by_preference};
+pub use authority::{AuthoritativeResolver, TxtAnswer};
 pub use dane::HostTlsa;
 pub use network::{
     CACHE_ENTRIES_MAX, NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSITIVE_TTL_MIN,
@@ -62,36 +62,36 @@ enum Source {
 }
 
 impl Source {
-    fn of(network: network::Network) -> Source {
+    fn from_network(network: network::Network) -> Source {
         Source::Network(Arc::new(RwLock::new(Arc::new(network))))
     }
 }
 
-fn now(network: &RwLock<Arc<network::Network>>) -> Arc<network::Network> {
+fn current_network(network: &RwLock<Arc<network::Network>>) -> Arc<network::Network> {
     let network = network.read().unwrap_or_else(PoisonError::into_inner);
     network.clone()
 }
 
 /// The settings of this machine.
-fn machine() -> Arc<system::System> {
+fn system_settings() -> Arc<system::SystemSettings> {
     let (resolv_conf, hosts) = (Path::new("/etc/resolv.conf"), Path::new("/etc/hosts"));
-    Arc::new(system::System::new(resolv_conf, hosts))
+    Arc::new(system::SystemSettings::new(resolv_conf, hosts))
 }
 
 impl Resolver {
     /// Asks the name servers of `/etc/resolv.conf`, and others when that file changes.
     pub fn system() -> Resolver {
-        let network = network::Network::of_system(machine(), true);
+        let network = network::Network::from_system(system_settings(), true);
         Resolver {
-            source: Source::of(network),
+            source: Source::from_network(network),
         }
     }
 
     /// The same with other files than those in `/etc`: in tests.
     pub fn with_files(resolv_conf: &Path, hosts: &Path) -> Resolver {
-        let system = Arc::new(system::System::new(resolv_conf, hosts));
+        let system = Arc::new(system::SystemSettings::new(resolv_conf, hosts));
         Resolver {
-            source: Source::of(network::Network::of_system(system, true)),
+            source: Source::from_network(network::Network::from_system(system, true)),
         }
     }
 
@@ -103,9 +103,9 @@ impl Resolver {
         if servers.is_empty() {
             return Err(Error::NoServer);
         }
-        let network = network::Network::with_name_servers(machine(), servers, true, None);
+        let network = network::Network::with_name_servers(system_settings(), servers, true, None);
         Ok(Resolver {
-            source: Source::of(network),
+            source: Source::from_network(network),
         })
     }
 
@@ -115,8 +115,8 @@ impl Resolver {
         let Source::Network(network) = &self.source else {
             return;
         };
-        let system = now(network).system();
-        let local = network::Network::of_system(system.clone(), true);
+        let system = current_network(network).system();
+        let local = network::Network::from_system(system.clone(), true);
         let new = match servers.is_empty() {
             true => local,
             false => {
@@ -136,7 +136,7 @@ impl Resolver {
     /// Who takes the mail of `domain` (an A-label without final dot; RFC 5321 section 5.1).
     pub async fn mx(&self, domain: &str) -> MxAnswer {
         match &self.source {
-            Source::Network(network) => now(network).mx(domain).await,
+            Source::Network(network) => current_network(network).mx(domain).await,
             Source::Scripted(script) => script.mx(domain),
         }
     }
@@ -144,7 +144,7 @@ impl Resolver {
     /// The addresses of `host`, which is a complete name, IPv4 and IPv6 in turn.
     pub async fn addresses(&self, host: &str) -> AddressAnswer {
         match &self.source {
-            Source::Network(network) => now(network).addresses(host).await,
+            Source::Network(network) => current_network(network).addresses(host).await,
             Source::Scripted(script) => script.addresses(host),
         }
     }
@@ -154,12 +154,14 @@ impl Resolver {
     ///
     /// # Errors
     /// The text says where it was looked for and what came of it.
-    pub async fn declared(&self, host: &str) -> Result<Vec<IpAddr>, String> {
+    pub async fn resolve_configured_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
         match &self.source {
-            Source::Network(network) => now(network).declared(host).await,
+            Source::Network(network) => {
+                current_network(network).resolve_configured_host(host).await
+            }
             Source::Scripted(script) => match script.addresses(host) {
                 AddressAnswer::Found(found) => Ok(found),
-                AddressAnswer::TempFail(why) => Err(why),
+                AddressAnswer::TempFail(reason) => Err(reason),
                 AddressAnswer::NoAddress | AddressAnswer::NoDomain => {
                     Err(format!("no address of the declared server {host}"))
                 }

@@ -11,27 +11,27 @@ use hickory_resolver::proto::op::{DnsResponse, Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 
 use crate::records::Dnssec;
-use crate::servers::{Failure, Kind, Servers};
+use crate::servers::{Failure, FailureKind, Servers};
 use crate::{interleave, name, published};
 
 /// Aliases (CNAME) that are followed one after another.
 pub(crate) const ALIASES_MAX: usize = 8;
 /// How much longer IPv6 addresses are waited for when the IPv4 ones are there: some zones never answer that question.
-pub(crate) const IPV6_PATIENCE: Duration = Duration::from_millis(300);
+pub(crate) const IPV6_EXTRA_WAIT: Duration = Duration::from_millis(300);
 /// For so long such a name is not asked for IPv6 addresses again.
-const IPV6_REST: Duration = Duration::from_secs(300);
+const IPV6_BACKOFF: Duration = Duration::from_secs(300);
 /// Names that are remembered for it; those beyond are waited for each time.
-const IPV6_RESTING_MAX: usize = 10_000;
+const IPV6_BACKOFF_NAMES_MAX: usize = 10_000;
 
 /// Why there is no record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Missing {
+pub(crate) enum LookupMiss {
     /// The name is there, and none of that kind.
     Records,
     /// There is no such name.
     Name,
     /// No answer.
-    Answer(Failure),
+    Failed(Failure),
 }
 
 /// Name servers and what they said.
@@ -45,11 +45,11 @@ pub(crate) struct Lookup {
 }
 
 /// What an answer has of a name.
-pub(crate) enum Found {
+pub(crate) enum ResponseContent {
     Records(Vec<Record>),
     /// It is another name's alias, of which the answer says nothing.
     Alias(Name),
-    Nothing(Missing),
+    Nothing(LookupMiss),
 }
 
 impl Lookup {
@@ -67,20 +67,20 @@ impl Lookup {
         &self,
         name: &Name,
         kind: RecordType,
-    ) -> Result<Vec<Record>, Missing> {
+    ) -> Result<Vec<Record>, LookupMiss> {
         let mut query = Query::query(name.clone(), kind);
         for _ in 0..ALIASES_MAX {
-            match read(&self.answer(&query).await?, &query) {
-                Found::Records(records) => return Ok(records),
-                Found::Alias(target) => query.name = target,
-                Found::Nothing(missing) => return Err(missing),
+            match interpret_response(&self.answer(&query).await?, &query) {
+                ResponseContent::Records(records) => return Ok(records),
+                ResponseContent::Alias(target) => query.name = target,
+                ResponseContent::Nothing(missing) => return Err(missing),
             }
         }
         let text = format!("{name} is an alias in a circle, or of more than {ALIASES_MAX} others");
-        Err(Missing::Answer(Failure::new(Kind::Refused, text)))
+        Err(LookupMiss::Failed(Failure::new(FailureKind::Refused, text)))
     }
 
-    async fn answer(&self, query: &Query) -> Result<Message, Missing> {
+    async fn answer(&self, query: &Query) -> Result<Message, LookupMiss> {
         let known = self
             .cache
             .as_ref()
@@ -89,7 +89,7 @@ impl Lookup {
             Some(known) => known,
             None => {
                 let answer = self.servers.ask(query, Dnssec::Ignored).await;
-                let mut answer = answer.map_err(Missing::Answer)?;
+                let mut answer = answer.map_err(LookupMiss::Failed)?;
                 // A server may leave the question out; the cache looks at it.
                 answer.queries = vec![query.clone()];
                 let answer = DnsResponse::from_message(answer).map_err(NetError::from);
@@ -105,45 +105,45 @@ impl Lookup {
     }
 
     /// The addresses of a complete name, IPv4 and IPv6 in turn; never empty.
-    pub(crate) async fn addresses(self: &Arc<Self>, host: &str) -> Result<Vec<IpAddr>, Missing> {
+    pub(crate) async fn addresses(self: &Arc<Self>, host: &str) -> Result<Vec<IpAddr>, LookupMiss> {
         if name::is_localhost(host) {
             return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
         }
         let Some(name) = name::parse(host) else {
-            return Err(Missing::Name);
+            return Err(LookupMiss::Name);
         };
         // A task of its own: an answer that comes late is in the cache for the next time.
-        let v6 = (!self.rests(&name)).then(|| {
+        let v6 = (!self.is_in_ipv6_backoff(&name)).then(|| {
             let (lookup, name) = (self.clone(), name.clone());
             tokio::spawn(async move { lookup.ipv6(&name).await })
         });
         let v4 = self.family(&name, RecordType::A).await;
         let v6 = match v6 {
-            None if v4.is_ok() => Err(Missing::Records),
+            None if v4.is_ok() => Err(LookupMiss::Records),
             None => self.ipv6(&name).await,
-            Some(mut asked) => {
+            Some(mut task) => {
                 let limit = match v4.is_ok() {
-                    true => IPV6_PATIENCE,
+                    true => IPV6_EXTRA_WAIT,
                     // It ends by itself.
                     false => Duration::MAX,
                 };
-                match tokio::time::timeout(limit, &mut asked).await {
+                match tokio::time::timeout(limit, &mut task).await {
                     Ok(Ok(found)) => found,
-                    Ok(Err(_)) => Err(Missing::Answer(Failure::new(
-                        Kind::Refused,
+                    Ok(Err(_)) => Err(LookupMiss::Failed(Failure::new(
+                        FailureKind::Refused,
                         "the lookup broke off",
                     ))),
                     Err(_) => {
-                        self.rest(&name);
-                        Err(Missing::Records)
+                        self.start_ipv6_backoff(&name);
+                        Err(LookupMiss::Records)
                     }
                 }
             }
         };
-        both(v4, v6)
+        merge_families(v4, v6)
     }
 
-    async fn family(&self, name: &Name, kind: RecordType) -> Result<Vec<IpAddr>, Missing> {
+    async fn family(&self, name: &Name, kind: RecordType) -> Result<Vec<IpAddr>, LookupMiss> {
         let records = self.records(name, kind).await?;
         let address = |record: &Record| match &record.data {
             RData::A(a) => Some(IpAddr::V4(a.0)),
@@ -153,55 +153,55 @@ impl Lookup {
         Ok(records.iter().filter_map(address).collect())
     }
 
-    async fn ipv6(&self, name: &Name) -> Result<Vec<IpAddr>, Missing> {
+    async fn ipv6(&self, name: &Name) -> Result<Vec<IpAddr>, LookupMiss> {
         let found = self.family(name, RecordType::AAAA).await;
         match &found {
-            Err(Missing::Answer(_)) => self.rest(name),
+            Err(LookupMiss::Failed(_)) => self.start_ipv6_backoff(name),
             _ => {
-                self.resting().remove(name);
+                self.ipv6_backoffs().remove(name);
             }
         }
         found
     }
 
-    fn resting(&self) -> MutexGuard<'_, HashMap<Name, Instant>> {
+    fn ipv6_backoffs(&self) -> MutexGuard<'_, HashMap<Name, Instant>> {
         // A plain map: a panic elsewhere cannot leave it half changed.
         self.without_ipv6
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn rests(&self, name: &Name) -> bool {
-        self.resting()
+    fn is_in_ipv6_backoff(&self, name: &Name) -> bool {
+        self.ipv6_backoffs()
             .get(name)
             .is_some_and(|until| *until > Instant::now())
     }
 
-    fn rest(&self, name: &Name) {
-        let (mut resting, now) = (self.resting(), Instant::now());
-        if resting.len() >= IPV6_RESTING_MAX {
+    fn start_ipv6_backoff(&self, name: &Name) {
+        let (mut resting, now) = (self.ipv6_backoffs(), Instant::now());
+        if resting.len() >= IPV6_BACKOFF_NAMES_MAX {
             resting.retain(|_, until| *until > now);
         }
-        if resting.len() < IPV6_RESTING_MAX {
-            resting.insert(name.clone(), now + IPV6_REST);
+        if resting.len() < IPV6_BACKOFF_NAMES_MAX {
+            resting.insert(name.clone(), now + IPV6_BACKOFF);
         }
     }
 }
 
 /// Only an answer that says so is taken for "does not exist"; everything else is no answer.
-fn missing(error: &NetError) -> Missing {
-    let failure = |text: String| Missing::Answer(Failure::new(Kind::Refused, text));
+fn missing(error: &NetError) -> LookupMiss {
+    let failure = |text: String| LookupMiss::Failed(Failure::new(FailureKind::Refused, text));
     match error {
         NetError::Dns(DnsError::NoRecordsFound(none)) => match none.response_code {
-            ResponseCode::NXDomain => Missing::Name,
-            ResponseCode::NoError => Missing::Records,
+            ResponseCode::NXDomain => LookupMiss::Name,
+            ResponseCode::NoError => LookupMiss::Records,
             other => failure(format!("the name server answers \"{other}\"")),
         },
         other => failure(other.to_string()),
     }
 }
 
-pub(crate) fn read(answer: &Message, query: &Query) -> Found {
+pub(crate) fn interpret_response(answer: &Message, query: &Query) -> ResponseContent {
     let mut owner = query.name();
     for _ in 0..ALIASES_MAX {
         let own = answer.answers.iter().filter(|record| record.name == *owner);
@@ -210,7 +210,7 @@ pub(crate) fn read(answer: &Message, query: &Query) -> Found {
             .filter(|record| record.record_type() == query.query_type());
         let wanted: Vec<Record> = wanted.cloned().collect();
         if !wanted.is_empty() {
-            return Found::Records(wanted);
+            return ResponseContent::Records(wanted);
         }
         let target = own.clone().find_map(|record| match &record.data {
             RData::CNAME(target) => Some(&target.0),
@@ -222,25 +222,25 @@ pub(crate) fn read(answer: &Message, query: &Query) -> Found {
         }
     }
     match answer.metadata.response_code {
-        ResponseCode::NXDomain => Found::Nothing(Missing::Name),
-        _ if owner == query.name() => Found::Nothing(Missing::Records),
-        _ => Found::Alias(owner.clone()),
+        ResponseCode::NXDomain => ResponseContent::Nothing(LookupMiss::Name),
+        _ if owner == query.name() => ResponseContent::Nothing(LookupMiss::Records),
+        _ => ResponseContent::Alias(owner.clone()),
     }
 }
 
 /// One family's failure does not hide the other's addresses; without any, a failure outweighs "there is none".
-fn both(
-    v4: Result<Vec<IpAddr>, Missing>,
-    v6: Result<Vec<IpAddr>, Missing>,
-) -> Result<Vec<IpAddr>, Missing> {
+fn merge_families(
+    v4: Result<Vec<IpAddr>, LookupMiss>,
+    v6: Result<Vec<IpAddr>, LookupMiss>,
+) -> Result<Vec<IpAddr>, LookupMiss> {
     match (v4, v6) {
         (Ok(v4), v6) => Ok(interleave(v4, v6.unwrap_or_default())),
         (Err(_), Ok(v6)) => Ok(v6),
-        (Err(Missing::Answer(why)), _) | (_, Err(Missing::Answer(why))) => {
-            Err(Missing::Answer(why))
+        (Err(LookupMiss::Failed(failure)), _) | (_, Err(LookupMiss::Failed(failure))) => {
+            Err(LookupMiss::Failed(failure))
         }
-        (Err(Missing::Name), Err(Missing::Name)) => Err(Missing::Name),
-        _ => Err(Missing::Records),
+        (Err(LookupMiss::Name), Err(LookupMiss::Name)) => Err(LookupMiss::Name),
+        _ => Err(LookupMiss::Records),
     }
 }
 
@@ -251,18 +251,23 @@ mod tests {
     #[test]
     fn one_family_is_enough_and_a_failure_outweighs_absence() {
         let ip: IpAddr = "192.0.2.1".parse().expect("an address");
-        let broken = || Err(Missing::Answer(Failure::new(Kind::Silent, "silence")));
-        assert_eq!(both(Ok(vec![ip]), broken()), Ok(vec![ip]));
-        assert_eq!(both(broken(), Ok(vec![ip])), Ok(vec![ip]));
-        assert_eq!(both(Err(Missing::Records), broken()), broken());
-        assert_eq!(both(broken(), Err(Missing::Name)), broken());
+        let broken = || {
+            Err(LookupMiss::Failed(Failure::new(
+                FailureKind::Silent,
+                "silence",
+            )))
+        };
+        assert_eq!(merge_families(Ok(vec![ip]), broken()), Ok(vec![ip]));
+        assert_eq!(merge_families(broken(), Ok(vec![ip])), Ok(vec![ip]));
+        assert_eq!(merge_families(Err(LookupMiss::Records), broken()), broken());
+        assert_eq!(merge_families(broken(), Err(LookupMiss::Name)), broken());
         assert_eq!(
-            both(Err(Missing::Name), Err(Missing::Name)),
-            Err(Missing::Name)
+            merge_families(Err(LookupMiss::Name), Err(LookupMiss::Name)),
+            Err(LookupMiss::Name)
         );
         assert_eq!(
-            both(Err(Missing::Records), Err(Missing::Name)),
-            Err(Missing::Records)
+            merge_families(Err(LookupMiss::Records), Err(LookupMiss::Name)),
+            Err(LookupMiss::Records)
         );
     }
 }

@@ -7,23 +7,23 @@ use hickory_resolver::proto::rr::Name;
 /// before three octal digits of an octet: as the library writes names. `None`: no name can be that long or have an empty label.
 pub(crate) fn parse(text: &str) -> Option<Name> {
     let mut labels = vec![Vec::new()];
-    let mut octets = text.bytes();
-    while let Some(octet) = octets.next() {
-        let octet = match octet {
+    let mut bytes = text.bytes();
+    while let Some(byte) = bytes.next() {
+        let byte = match byte {
             b'.' => {
                 labels.push(Vec::new());
                 continue;
             }
-            b'\\' => match octets.next()? {
+            b'\\' => match bytes.next()? {
                 first @ b'0'..=b'7' => {
-                    let digits = [first, octets.next()?, octets.next()?];
+                    let digits = [first, bytes.next()?, bytes.next()?];
                     u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 8).ok()?
                 }
                 other => other,
             },
             other => other,
         };
-        labels.last_mut()?.push(octet);
+        labels.last_mut()?.push(byte);
     }
     // The final dot.
     if labels.len() > 1 && labels.last().is_some_and(Vec::is_empty) {
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_library_writes_is_read_again() {
+    fn escaped_names_round_trip() {
         let names: [&[&[u8]]; 3] = [
             &[b"mx_1", b"example"],
             &[b"-mx", b"a b", b"b\xc3\xbccher", b"x.y", b"\\"],
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn localhost_has_names_below_it() {
+    fn localhost_includes_subdomains() {
         for (name, is) in [
             ("localhost", true),
             ("LOCALHOST.", true),

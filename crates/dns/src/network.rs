@@ -8,9 +8,9 @@ use hickory_resolver::config::ResolverOpts;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use hickory_resolver::{ResponseCache, TtlConfig};
 
-use crate::lookup::{Lookup, Missing};
-use crate::servers::{ATTEMPTS, Kind, Servers, TIMEOUT};
-use crate::system::{Settings, System};
+use crate::lookup::{Lookup, LookupMiss};
+use crate::servers::{ATTEMPTS, FailureKind, Servers, TIMEOUT};
+use crate::system::{Settings, SystemSettings};
 use crate::{AddressAnswer, MxAnswer, TxtAnswer, name};
 
 /// An answer is kept at least this long, whatever its time to live: a zone with TTL 0 would else be asked for every item.
@@ -27,32 +27,32 @@ pub const CACHE_ENTRIES_MAX: u64 = 32 * 1024;
 /// Name servers that are asked about the world, and what this system knows of its surroundings.
 #[derive(Debug)]
 pub(crate) struct Network {
-    system: Arc<System>,
+    system: Arc<SystemSettings>,
     /// They are those of the system, and change with it.
-    follows: bool,
+    follows_system: bool,
     cached: bool,
-    now: RwLock<(Arc<Settings>, Arc<Lookup>)>,
+    current: RwLock<(Arc<Settings>, Arc<Lookup>)>,
     /// Who knows the names of these surroundings, where others are asked about the world.
     local: Option<Arc<Network>>,
 }
 
 impl Network {
     /// Asks the name servers of the system.
-    pub(crate) fn of_system(system: Arc<System>, cached: bool) -> Network {
+    pub(crate) fn from_system(system: Arc<SystemSettings>, cached: bool) -> Network {
         let settings = system.settings();
-        let lookup = Arc::new(of_settings(&settings, cached));
+        let lookup = Arc::new(lookup_from_settings(&settings, cached));
         Network {
             system,
-            follows: true,
+            follows_system: true,
             cached,
-            now: RwLock::new((settings, lookup)),
+            current: RwLock::new((settings, lookup)),
             local: None,
         }
     }
 
     /// Asks these, and those of `local` for declared hosts that these do not know.
     pub(crate) fn with_name_servers(
-        system: Arc<System>,
+        system: Arc<SystemSettings>,
         servers: &[SocketAddr],
         cached: bool,
         local: Option<Arc<Network>>,
@@ -61,50 +61,52 @@ impl Network {
         let settings = system.settings();
         Network {
             system,
-            follows: false,
+            follows_system: false,
             cached,
-            now: RwLock::new((settings, Arc::new(lookup))),
+            current: RwLock::new((settings, Arc::new(lookup))),
             local,
         }
     }
 
-    pub(crate) fn system(&self) -> Arc<System> {
+    pub(crate) fn system(&self) -> Arc<SystemSettings> {
         self.system.clone()
     }
 
     pub(crate) fn lookup(&self) -> Arc<Lookup> {
         let settings = self.system.settings();
         {
-            let now = self.now.read().unwrap_or_else(PoisonError::into_inner);
-            if !self.follows || Arc::ptr_eq(&now.0, &settings) {
+            let now = self.current.read().unwrap_or_else(PoisonError::into_inner);
+            if !self.follows_system || Arc::ptr_eq(&now.0, &settings) {
                 return now.1.clone();
             }
         }
         // With a cache of its own: another network may say other things.
-        let lookup = Arc::new(of_settings(&settings, self.cached));
+        let lookup = Arc::new(lookup_from_settings(&settings, self.cached));
         tracing::info!(servers = %lookup.servers, "the system's resolver settings changed");
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = (settings, lookup.clone());
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = (settings, lookup.clone());
         lookup
     }
 
     pub(crate) async fn mx(&self, domain: &str) -> MxAnswer {
         match self.records_of(domain, RecordType::MX).await {
             Ok(records) => {
-                MxAnswer::of_records(records.iter().filter_map(|record| match &record.data {
+                MxAnswer::from_records(records.iter().filter_map(|record| match &record.data {
                     RData::MX(mx) => Some((mx.preference, mx.exchange.to_ascii())),
                     _ => None,
                 }))
             }
-            Err(Missing::Records) => MxAnswer::NoMx,
+            Err(LookupMiss::Records) => MxAnswer::NoMx,
             // Some servers say that of every question but the one for addresses.
-            Err(Missing::Name) => match self.lookup().addresses(domain).await {
+            Err(LookupMiss::Name) => match self.lookup().addresses(domain).await {
                 Ok(_) => MxAnswer::NoMx,
-                Err(Missing::Answer(why)) => {
-                    MxAnswer::TempFail(format!("addresses of {domain}: {why}"))
+                Err(LookupMiss::Failed(failure)) => {
+                    MxAnswer::TempFail(format!("addresses of {domain}: {failure}"))
                 }
-                Err(Missing::Records | Missing::Name) => MxAnswer::NoDomain,
+                Err(LookupMiss::Records | LookupMiss::Name) => MxAnswer::NoDomain,
             },
-            Err(Missing::Answer(why)) => MxAnswer::TempFail(format!("MX of {domain}: {why}")),
+            Err(LookupMiss::Failed(failure)) => {
+                MxAnswer::TempFail(format!("MX of {domain}: {failure}"))
+            }
         }
     }
 
@@ -115,17 +117,17 @@ impl Network {
         }
         match self.lookup().addresses(host).await {
             Ok(found) => AddressAnswer::Found(found),
-            Err(Missing::Records) => AddressAnswer::NoAddress,
-            Err(Missing::Name) => AddressAnswer::NoDomain,
-            Err(Missing::Answer(why)) => {
-                AddressAnswer::TempFail(format!("addresses of {host}: {why}"))
+            Err(LookupMiss::Records) => AddressAnswer::NoAddress,
+            Err(LookupMiss::Name) => AddressAnswer::NoDomain,
+            Err(LookupMiss::Failed(failure)) => {
+                AddressAnswer::TempFail(format!("addresses of {host}: {failure}"))
             }
         }
     }
 
     /// The addresses of a host that somebody declared, found as the system finds hosts: in the hosts file, by the search list, as it
     /// stands. The text says where it was looked for.
-    pub(crate) async fn declared(&self, host: &str) -> Result<Vec<IpAddr>, String> {
+    pub(crate) async fn resolve_configured_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
         let settings = self.system.settings();
         if let Some(known) = settings.hosts.addresses(host) {
             return Ok(known);
@@ -133,21 +135,21 @@ impl Network {
         let (mut unknown, mut failed) = (Vec::new(), Vec::new());
         for candidate in settings.conf.candidates(host) {
             // Domains to search come from the system, and its name servers know them.
-            let asked = match (&self.local, candidate.searched) {
+            let networks = match (&self.local, candidate.searched) {
                 (Some(local), true) => vec![&**local],
                 (Some(local), false) => vec![self, &**local],
                 (None, _) => vec![self],
             };
             let mut silent = false;
-            for network in asked {
+            for network in networks {
                 let lookup = network.lookup();
                 match lookup.addresses(&candidate.name).await {
                     Ok(found) => return Ok(found),
-                    Err(Missing::Answer(why)) => {
-                        silent = why.kind == Kind::Silent;
-                        failed.push(format!("{}: {why}", candidate.name));
+                    Err(LookupMiss::Failed(failure)) => {
+                        silent = failure.kind == FailureKind::Silent;
+                        failed.push(format!("{}: {failure}", candidate.name));
                     }
-                    Err(Missing::Records | Missing::Name) => {
+                    Err(LookupMiss::Records | LookupMiss::Name) => {
                         silent = false;
                         unknown.push(format!("{} ({})", candidate.name, lookup.servers));
                     }
@@ -171,9 +173,9 @@ impl Network {
     pub(crate) async fn txt(&self, name: &str) -> TxtAnswer {
         let records = match self.records_of(name, RecordType::TXT).await {
             Ok(records) => records,
-            Err(Missing::Records | Missing::Name) => return TxtAnswer::Missing,
-            Err(Missing::Answer(why)) => {
-                return TxtAnswer::TempFail(format!("TXT of {name}: {why}"));
+            Err(LookupMiss::Records | LookupMiss::Name) => return TxtAnswer::Missing,
+            Err(LookupMiss::Failed(failure)) => {
+                return TxtAnswer::TempFail(format!("TXT of {name}: {failure}"));
             }
         };
         let (mut texts, mut ttl) = (Vec::new(), u32::MAX);
@@ -187,8 +189,8 @@ impl Network {
     }
 
     /// Of a name that is complete: example.com.cluster.local is another domain than example.com.
-    async fn records_of(&self, text: &str, kind: RecordType) -> Result<Vec<Record>, Missing> {
-        let name = name::parse(text).ok_or(Missing::Name)?;
+    async fn records_of(&self, text: &str, kind: RecordType) -> Result<Vec<Record>, LookupMiss> {
+        let name = name::parse(text).ok_or(LookupMiss::Name)?;
         self.records(&name, kind).await
     }
 
@@ -197,12 +199,12 @@ impl Network {
         &self,
         name: &Name,
         kind: RecordType,
-    ) -> Result<Vec<Record>, Missing> {
+    ) -> Result<Vec<Record>, LookupMiss> {
         self.lookup().records(name, kind).await
     }
 }
 
-fn of_settings(settings: &Settings, cached: bool) -> Lookup {
+fn lookup_from_settings(settings: &Settings, cached: bool) -> Lookup {
     let conf = &settings.conf;
     let servers = Servers::new(&conf.servers, conf.timeout, conf.attempts);
     Lookup::new(servers, cached.then(cache))

@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use hickory_resolver::proto::op::{Message, Query};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 
-use crate::lookup::{ALIASES_MAX, Found, Lookup, Missing, read};
+use crate::lookup::{ALIASES_MAX, Lookup, LookupMiss, ResponseContent, interpret_response};
 use crate::network::{NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSITIVE_TTL_MIN};
-use crate::records::{Data, Dnssec, Type};
+use crate::records::{Dnssec, RecordValue, Type};
 use crate::{Answer, MxHost, Tlsa, Validated, name};
 
 /// Octets of answers in one of the two generations: the SPF, DKIM and DMARC records of some five thousand domains.
 const GENERATION_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 type Key = (String, Type, Dnssec);
-type Resolved = Validated<Answer<Data>>;
+type Resolved = Validated<Answer<RecordValue>>;
 
 /// Answers until their time is over. When the young generation is full it takes the place of the old one.
 #[derive(Debug, Default)]
@@ -60,10 +60,10 @@ impl Cache {
 
 /// About what an answer takes in a map that is half full.
 fn bytes(resolved: &Resolved) -> usize {
-    let of_record = |data: &Data| match data {
-        Data::Text(octets) | Data::Tlsa(Tlsa { data: octets, .. }) => octets.len(),
-        Data::Name(name) | Data::Mx(MxHost { host: name, .. }) => name.len(),
-        Data::Address(_) => 0,
+    let of_record = |data: &RecordValue| match data {
+        RecordValue::Text(octets) | RecordValue::Tlsa(Tlsa { data: octets, .. }) => octets.len(),
+        RecordValue::Name(name) | RecordValue::Mx(MxHost { host: name, .. }) => name.len(),
+        RecordValue::Address(_) => 0,
     };
     let records = match &resolved.answer {
         Answer::Found(records) => records.as_slice(),
@@ -93,7 +93,9 @@ impl Lookup {
                 self.published.insert(key, resolved.clone(), until);
                 resolved
             }
-            Err(why) => Validated::insecure(Answer::TempFail(format!("{kind} of {text}: {why}"))),
+            Err(reason) => {
+                Validated::insecure(Answer::TempFail(format!("{kind} of {text}: {reason}")))
+            }
         }
     }
 
@@ -109,32 +111,32 @@ impl Lookup {
         let mut ttl = POSITIVE_TTL_MAX;
         for _ in 0..ALIASES_MAX {
             let message = self.servers.ask(&query, dnssec).await;
-            let message = message.map_err(|why| why.to_string())?;
+            let message = message.map_err(|reason| reason.to_string())?;
             secure &= message.metadata.authentic_data;
             let lives = message.answers.iter().map(|record| seconds(record.ttl));
             ttl = lives.fold(ttl, Duration::min).max(POSITIVE_TTL_MIN);
-            let answer = match read(&message, &query) {
-                Found::Alias(target) => {
+            let answer = match interpret_response(&message, &query) {
+                ResponseContent::Alias(target) => {
                     query.name = target;
                     continue;
                 }
-                Found::Records(records) => {
+                ResponseContent::Records(records) => {
                     query.name = records[0].name.clone();
-                    Answer::of(records.iter().filter_map(data))
+                    Answer::from_records(records.iter().filter_map(data))
                 }
-                Found::Nothing(missing) => {
+                ResponseContent::Nothing(missing) => {
                     ttl = ttl.min(negative_ttl(&message));
                     match missing {
-                        Missing::Records => Answer::NoRecords,
-                        Missing::Name => Answer::NoDomain,
-                        Missing::Answer(why) => return Err(why.to_string()),
+                        LookupMiss::Records => Answer::NoRecords,
+                        LookupMiss::Name => Answer::NoDomain,
+                        LookupMiss::Failed(reason) => return Err(reason.to_string()),
                     }
                 }
             };
             let resolved = Validated {
                 answer,
                 secure,
-                expanded: (query.name != *name).then(|| shown(&query.name)),
+                expanded: (query.name != *name).then(|| normalized_name(&query.name)),
             };
             return Ok((resolved, ttl));
         }
@@ -170,23 +172,23 @@ fn record_type(kind: Type) -> RecordType {
     }
 }
 
-fn shown(name: &Name) -> String {
+fn normalized_name(name: &Name) -> String {
     let text = name.to_ascii();
     text.strip_suffix('.').unwrap_or(&text).to_ascii_lowercase()
 }
 
-fn data(record: &Record) -> Option<Data> {
+fn data(record: &Record) -> Option<RecordValue> {
     Some(match &record.data {
-        RData::TXT(txt) => Data::Text(txt.txt_data.concat()),
-        RData::A(a) => Data::Address(a.0.into()),
-        RData::AAAA(a) => Data::Address(a.0.into()),
-        RData::PTR(name) => Data::Name(shown(&name.0)),
-        RData::CNAME(name) => Data::Name(shown(&name.0)),
-        RData::MX(mx) => Data::Mx(MxHost {
+        RData::TXT(txt) => RecordValue::Text(txt.txt_data.concat()),
+        RData::A(a) => RecordValue::Address(a.0.into()),
+        RData::AAAA(a) => RecordValue::Address(a.0.into()),
+        RData::PTR(name) => RecordValue::Name(normalized_name(&name.0)),
+        RData::CNAME(name) => RecordValue::Name(normalized_name(&name.0)),
+        RData::MX(mx) => RecordValue::Mx(MxHost {
             preference: mx.preference,
-            host: shown(&mx.exchange),
+            host: normalized_name(&mx.exchange),
         }),
-        RData::TLSA(tlsa) => Data::Tlsa(Tlsa {
+        RData::TLSA(tlsa) => RecordValue::Tlsa(Tlsa {
             usage: tlsa.cert_usage.into(),
             selector: tlsa.selector.into(),
             matching: tlsa.matching.into(),
@@ -201,11 +203,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_answers_push_out_old_ones_and_none_outlives_its_time() {
+    fn cache_is_bounded_in_bytes_and_honors_ttl() {
         let (cache, now) = (Cache::default(), Instant::now());
         let until = now + POSITIVE_TTL_MIN;
         let key = |number: usize| (format!("{number}.example"), Type::Txt, Dnssec::Ignored);
-        let large = Validated::insecure(Answer::of([Data::Text(vec![b'x'; 60_000])]));
+        let large = Validated::insecure(Answer::from_records([RecordValue::Text(vec![
+            b'x';
+            60_000
+        ])]));
         let count = 3 * GENERATION_BYTES_MAX / 60_000;
         for number in 0..count {
             cache.insert(key(number), large.clone(), until);

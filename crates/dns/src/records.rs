@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::{MxHost, Resolver, Source, now};
+use crate::{MxHost, Resolver, Source, current_network};
 
 /// What the DNS says of one type of record at one name, or at the name that it is an alias of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,15 +21,15 @@ impl<T> Answer<T> {
     /// Keeps the records that `convert` makes something of.
     pub(crate) fn filter_map<U>(self, convert: impl FnMut(T) -> Option<U>) -> Answer<U> {
         match self {
-            Answer::Found(records) => Answer::of(records.into_iter().filter_map(convert)),
+            Answer::Found(records) => Answer::from_records(records.into_iter().filter_map(convert)),
             Answer::NoRecords => Answer::NoRecords,
             Answer::NoDomain => Answer::NoDomain,
-            Answer::TempFail(why) => Answer::TempFail(why),
+            Answer::TempFail(reason) => Answer::TempFail(reason),
         }
     }
 
     /// These records of a name that exists.
-    pub(crate) fn of(records: impl IntoIterator<Item = T>) -> Answer<T> {
+    pub(crate) fn from_records(records: impl IntoIterator<Item = T>) -> Answer<T> {
         let records: Vec<T> = records.into_iter().collect();
         match records.is_empty() {
             true => Answer::NoRecords,
@@ -95,7 +95,7 @@ pub(crate) enum Type {
 
 /// One record of any of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Data {
+pub(crate) enum RecordValue {
     Text(Vec<u8>),
     Address(IpAddr),
     Name(String),
@@ -137,7 +137,7 @@ impl Resolver {
     pub async fn txt(&self, name: &str) -> Answer<Vec<u8>> {
         let answer = self.plain(name, Type::Txt).await;
         answer.filter_map(|data| match data {
-            Data::Text(text) => Some(text),
+            RecordValue::Text(text) => Some(text),
             _ => None,
         })
     }
@@ -146,7 +146,7 @@ impl Resolver {
     pub async fn ipv4(&self, name: &str) -> Answer<Ipv4Addr> {
         let answer = self.plain(name, Type::A).await;
         answer.filter_map(|data| match data {
-            Data::Address(IpAddr::V4(address)) => Some(address),
+            RecordValue::Address(IpAddr::V4(address)) => Some(address),
             _ => None,
         })
     }
@@ -155,7 +155,7 @@ impl Resolver {
     pub async fn ipv6(&self, name: &str) -> Answer<Ipv6Addr> {
         let answer = self.plain(name, Type::Aaaa).await;
         answer.filter_map(|data| match data {
-            Data::Address(IpAddr::V6(address)) => Some(address),
+            RecordValue::Address(IpAddr::V6(address)) => Some(address),
             _ => None,
         })
     }
@@ -164,7 +164,7 @@ impl Resolver {
     pub async fn ptr(&self, address: IpAddr) -> Answer<String> {
         let answer = self.plain(&reverse_name(address), Type::Ptr).await;
         answer.filter_map(|data| match data {
-            Data::Name(name) => Some(name),
+            RecordValue::Name(name) => Some(name),
             _ => None,
         })
     }
@@ -173,12 +173,12 @@ impl Resolver {
     pub async fn mx_records(&self, name: &str) -> Answer<MxHost> {
         let answer = self.plain(name, Type::Mx).await;
         answer.filter_map(|data| match data {
-            Data::Mx(host) => Some(host),
+            RecordValue::Mx(host) => Some(host),
             _ => None,
         })
     }
 
-    async fn plain(&self, name: &str, kind: Type) -> Answer<Data> {
+    async fn plain(&self, name: &str, kind: Type) -> Answer<RecordValue> {
         self.records(name, kind, Dnssec::Ignored).await.answer
     }
 
@@ -187,10 +187,10 @@ impl Resolver {
         name: &str,
         kind: Type,
         dnssec: Dnssec,
-    ) -> Validated<Answer<Data>> {
+    ) -> Validated<Answer<RecordValue>> {
         match &self.source {
             Source::Network(network) => {
-                let lookup = now(network).lookup();
+                let lookup = current_network(network).lookup();
                 lookup.published(name, kind, dnssec).await
             }
             Source::Scripted(script) => script.records(name, kind),

@@ -38,15 +38,15 @@ pub(crate) struct Candidate {
 }
 
 impl ResolvConf {
-    /// Reads the file's text. `own`: what this machine is called, whose domain is searched where none is named. Gives the lines
+    /// Reads the file's text. `hostname`: what this machine is called, whose domain is searched where none is named. Gives the lines
     /// that cannot be used, too, each with the reason.
-    pub(crate) fn parse(text: &str, own: &str) -> (ResolvConf, Vec<String>) {
-        let mut wrong = Vec::new();
+    pub(crate) fn parse(text: &str, hostname: &str) -> (ResolvConf, Vec<String>) {
+        let mut errors = Vec::new();
         let mut conf = ResolvConf {
             servers: Vec::new(),
-            search: own
+            search: hostname
                 .split_once('.')
-                .map(|(_, domain)| complete(domain))
+                .map(|(_, domain)| normalize_domain(domain))
                 .into_iter()
                 .collect(),
             ndots: 1,
@@ -65,12 +65,12 @@ impl ResolvConf {
             {
                 "nameserver" => match parse_server(words.next().unwrap_or_default()) {
                     Ok(server) => conf.servers.push(server),
-                    Err(text) => wrong.push(text),
+                    Err(text) => errors.push(text),
                 },
                 // The last line of the two counts.
                 "search" | "domain" => {
                     conf.search = words
-                        .map(complete)
+                        .map(normalize_domain)
                         .filter(|domain| !domain.is_empty())
                         .collect();
                 }
@@ -78,7 +78,7 @@ impl ResolvConf {
                 _ => {}
             }
         }
-        (conf, wrong)
+        (conf, errors)
     }
 
     fn option(&mut self, option: &str) {
@@ -124,7 +124,7 @@ impl ResolvConf {
     }
 }
 
-fn complete(domain: &str) -> String {
+fn normalize_domain(domain: &str) -> String {
     domain.trim_matches('.').to_ascii_lowercase()
 }
 
@@ -144,7 +144,7 @@ impl Hosts {
             };
             let address = address.to_canonical();
             for name in words {
-                let known = names.entry(complete(name)).or_default();
+                let known = names.entry(normalize_domain(name)).or_default();
                 if !known.contains(&address) {
                     known.push(address);
                 }
@@ -155,7 +155,7 @@ impl Hosts {
 
     /// The addresses of a name, IPv4 and IPv6 in turn.
     pub(crate) fn addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
-        let known = self.0.get(&complete(host))?;
+        let known = self.0.get(&normalize_domain(host))?;
         let (v4, v6) = known.iter().partition(|ip| ip.is_ipv4());
         Some(interleave(v4, v6))
     }
@@ -171,8 +171,8 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> ResolvConf {
-        let (conf, wrong) = ResolvConf::parse(text, "host");
-        assert!(wrong.is_empty(), "{wrong:?}");
+        let (conf, errors) = ResolvConf::parse(text, "host");
+        assert!(errors.is_empty(), "{errors:?}");
         conf
     }
 
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_read_as_people_save_it() {
+    fn resolv_conf_parsing_is_lenient() {
         let conf = parse(
             "\u{feff}# written by hand\r\nNameserver\t192.0.2.1 # first\r\n  nameserver [2001:db8::1]:5353\r\n; domain no.example\r\n\
              domain old.example\r\nsearch Corp.Example., lab.example ; both\r\noptions rotate ndots:99 edns0 timeout:0\r\n",
@@ -223,11 +223,11 @@ mod tests {
         assert_eq!(conf.search, ["corp.example", "lab.example"]);
         assert_eq!((conf.ndots, conf.timeout.as_secs()), (15, 1));
 
-        let (conf, wrong) = ResolvConf::parse(
+        let (conf, errors) = ResolvConf::parse(
             "nameserver dns.example\nnameserver 192.0.2.7",
             "pc.corp.example",
         );
-        assert_eq!(wrong.len(), 1, "{wrong:?}");
+        assert_eq!(errors.len(), 1, "{errors:?}");
         assert_eq!(conf.servers, ["192.0.2.7:53".parse().unwrap()]);
         assert_eq!(conf.search, ["corp.example"], "of the machine's own name");
 
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hosts_file_is_read_as_people_save_it() {
+    fn hosts_file_parsing_is_lenient() {
         let file = "\u{feff}127.0.0.1 localhost\r\n\t192.0.2.1\t mx.example\u{a0}  MX # the old one\r\n# 192.0.2.9 mx\r\n\
                     2001:db8::1 mx.example.\r\n192.0.2.2 mx.example\r\nnonsense mx.example\r\n192.0.2.1 mx.example\r\n";
         let hosts = Hosts::parse(file);

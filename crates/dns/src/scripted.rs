@@ -6,21 +6,21 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 
 use crate::lookup::ALIASES_MAX;
-use crate::records::{Data, Type, reverse_name};
+use crate::records::{RecordValue, Type, reverse_name};
 use crate::{AddressAnswer, Answer, MxAnswer, MxHost, Tlsa, Validated};
 
 /// Answers by name. What was never set does not exist ([`MxAnswer::NoDomain`]); a name with addresses and no MX
 /// answer has no MX. Answers may be changed while a resolver uses them.
 #[derive(Debug, Default)]
 pub struct Scripted {
-    state: Mutex<State>,
+    state: Mutex<ScriptState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ScriptState {
     mx: HashMap<String, MxAnswer>,
     addresses: HashMap<String, AddressAnswer>,
-    others: HashMap<String, HashMap<Type, Answer<Data>>>,
+    others: HashMap<String, HashMap<Type, Answer<RecordValue>>>,
     aliases: HashMap<String, String>,
     secure: HashMap<String, bool>,
     failing: HashSet<String>,
@@ -37,7 +37,7 @@ impl Scripted {
     pub fn with_mx(self, domain: &str, records: &[(u16, &str)]) -> Scripted {
         self.set_mx(
             domain,
-            MxAnswer::of_records(
+            MxAnswer::from_records(
                 records
                     .iter()
                     .map(|(preference, host)| (*preference, host.to_string())),
@@ -65,20 +65,20 @@ impl Scripted {
     /// Adds a name with these TXT records.
     pub fn with_txt(self, name: &str, records: &[&str]) -> Scripted {
         let records = records.iter().map(|text| text.as_bytes().to_vec());
-        self.set_txt(name, Answer::of(records));
+        self.set_txt(name, Answer::from_records(records));
         self
     }
 
     /// Adds the PTR records of an address.
     pub fn with_ptr(self, address: IpAddr, names: &[&str]) -> Scripted {
         let names = names.iter().map(|name| (*name).to_owned());
-        self.set_ptr(address, Answer::of(names));
+        self.set_ptr(address, Answer::from_records(names));
         self
     }
 
     /// Adds a name with these TLSA records.
     pub fn with_tlsa(self, name: &str, records: &[Tlsa]) -> Scripted {
-        self.set_tlsa(name, Answer::of(records.iter().cloned()));
+        self.set_tlsa(name, Answer::from_records(records.iter().cloned()));
         self
     }
 
@@ -96,19 +96,19 @@ impl Scripted {
 
     /// Sets what is answered for a name's TXT records from now on.
     pub fn set_txt(&self, name: &str, answer: Answer<Vec<u8>>) {
-        let answer = answer.filter_map(|text| Some(Data::Text(text)));
+        let answer = answer.filter_map(|text| Some(RecordValue::Text(text)));
         self.set(name, Type::Txt, answer);
     }
 
     /// Sets what is answered for an address's PTR records from now on.
     pub fn set_ptr(&self, address: IpAddr, answer: Answer<String>) {
-        let answer = answer.filter_map(|name| Some(Data::Name(canonical(&name))));
+        let answer = answer.filter_map(|name| Some(RecordValue::Name(canonical(&name))));
         self.set(&reverse_name(address), Type::Ptr, answer);
     }
 
     /// Sets what is answered for a name's TLSA records from now on.
     pub fn set_tlsa(&self, name: &str, answer: Answer<Tlsa>) {
-        let answer = answer.filter_map(|record| Some(Data::Tlsa(record)));
+        let answer = answer.filter_map(|record| Some(RecordValue::Tlsa(record)));
         self.set(name, Type::Tlsa, answer);
     }
 
@@ -136,7 +136,7 @@ impl Scripted {
         self.lock().questions
     }
 
-    fn set(&self, name: &str, kind: Type, answer: Answer<Data>) {
+    fn set(&self, name: &str, kind: Type, answer: Answer<RecordValue>) {
         let mut state = self.lock();
         let of_name = state.others.entry(canonical(name)).or_default();
         of_name.insert(kind, answer);
@@ -146,8 +146,8 @@ impl Scripted {
         let mut state = self.lock();
         let name = state.ask(domain).answer;
         let set = state.mx.get(&name).cloned();
-        set.unwrap_or_else(|| match state.unset(&name) {
-            Answer::TempFail(why) => MxAnswer::TempFail(why),
+        set.unwrap_or_else(|| match state.default_answer(&name) {
+            Answer::TempFail(reason) => MxAnswer::TempFail(reason),
             Answer::NoDomain => MxAnswer::NoDomain,
             _ => MxAnswer::NoMx,
         })
@@ -157,14 +157,14 @@ impl Scripted {
         let mut state = self.lock();
         let name = state.ask(host).answer;
         let set = state.addresses.get(&name).cloned();
-        set.unwrap_or_else(|| match state.unset(&name) {
-            Answer::TempFail(why) => AddressAnswer::TempFail(why),
+        set.unwrap_or_else(|| match state.default_answer(&name) {
+            Answer::TempFail(reason) => AddressAnswer::TempFail(reason),
             Answer::NoDomain => AddressAnswer::NoDomain,
             _ => AddressAnswer::NoAddress,
         })
     }
 
-    pub(crate) fn records(&self, name: &str, kind: Type) -> Validated<Answer<Data>> {
+    pub(crate) fn records(&self, name: &str, kind: Type) -> Validated<Answer<RecordValue>> {
         let mut state = self.lock();
         let mut end = state.ask(name);
         if kind == Type::Cname {
@@ -172,13 +172,13 @@ impl Scripted {
             end.secure = state.is_secure(&end.answer);
         }
         let set = state.get(&end.answer, kind);
-        match set.unwrap_or_else(|| state.unset(&end.answer)) {
+        match set.unwrap_or_else(|| state.default_answer(&end.answer)) {
             failure @ Answer::TempFail(_) => Validated::insecure(failure),
             answer => end.map(|_| answer),
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, ScriptState> {
         // The state is a plain map: a panic elsewhere cannot leave it half changed.
         self.state
             .lock()
@@ -186,7 +186,7 @@ impl Scripted {
     }
 }
 
-impl State {
+impl ScriptState {
     /// Counts a question, and gives the name at which the aliases end.
     fn ask(&mut self, name: &str) -> Validated<String> {
         self.questions += 1;
@@ -210,35 +210,39 @@ impl State {
     }
 
     /// What was set for this type.
-    fn get(&self, name: &str, kind: Type) -> Option<Answer<Data>> {
+    fn get(&self, name: &str, kind: Type) -> Option<Answer<RecordValue>> {
         Some(match kind {
             Type::A | Type::Aaaa => match self.addresses.get(name)?.clone() {
                 AddressAnswer::Found(all) => {
                     let family = all.into_iter();
                     let family = family.filter(|address| address.is_ipv4() == (kind == Type::A));
-                    Answer::of(family.map(Data::Address))
+                    Answer::from_records(family.map(RecordValue::Address))
                 }
                 AddressAnswer::NoAddress => Answer::NoRecords,
                 AddressAnswer::NoDomain => Answer::NoDomain,
-                AddressAnswer::TempFail(why) => Answer::TempFail(why),
+                AddressAnswer::TempFail(reason) => Answer::TempFail(reason),
             },
             Type::Mx => match self.mx.get(name)?.clone() {
-                MxAnswer::Hosts(hosts) => Answer::of(hosts.into_iter().map(Data::Mx)),
-                MxAnswer::Null => Answer::of([Data::Mx(MxHost {
+                MxAnswer::Hosts(hosts) => {
+                    Answer::from_records(hosts.into_iter().map(RecordValue::Mx))
+                }
+                MxAnswer::Null => Answer::from_records([RecordValue::Mx(MxHost {
                     preference: 0,
                     host: String::new(),
                 })]),
                 MxAnswer::NoMx => Answer::NoRecords,
                 MxAnswer::NoDomain => Answer::NoDomain,
-                MxAnswer::TempFail(why) => Answer::TempFail(why),
+                MxAnswer::TempFail(reason) => Answer::TempFail(reason),
             },
-            Type::Cname => Answer::of([Data::Name(self.aliases.get(name)?.clone())]),
+            Type::Cname => {
+                Answer::from_records([RecordValue::Name(self.aliases.get(name)?.clone())])
+            }
             Type::Txt | Type::Ptr | Type::Tlsa => self.others.get(name)?.get(&kind)?.clone(),
         })
     }
 
     /// The answer for a type that is not set, at a name where the aliases end or were given up.
-    fn unset(&self, name: &str) -> Answer<Data> {
+    fn default_answer(&self, name: &str) -> Answer<RecordValue> {
         if self.aliases.contains_key(name) {
             Answer::TempFail(format!("{name} is an alias in a circle"))
         } else if self.failing.contains(name) {

@@ -21,18 +21,18 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
 /// Times that all servers are asked, unless resolv.conf says otherwise.
 pub(crate) const ATTEMPTS: u32 = 2;
 /// One question, over all servers and attempts.
-const QUESTION_MAX: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A server that kept silent is asked after the others for so long: else each question would wait for it first.
-const REST: Duration = Duration::from_secs(30);
+const SERVER_BACKOFF: Duration = Duration::from_secs(30);
 /// "No such name" of a later server is not believed before an earlier one has failed for so long: they may know different names,
 /// and a name server that is started again must not cost mail.
-const GIVEN_UP_AFTER: Duration = Duration::from_secs(15 * 60);
+const DOWN_AFTER: Duration = Duration::from_secs(15 * 60);
 /// Times that it must have failed meanwhile. Mail that waits for a name asks five times in the first quarter of an hour.
-const GIVEN_UP_TIMES: u32 = 4;
+const DOWN_AFTER_FAILURES: u32 = 4;
 /// Failures that are closer together are one.
-const ONE_FAILURE: Duration = Duration::from_secs(30);
+const FAILURE_MERGE_WINDOW: Duration = Duration::from_secs(30);
 /// Failures that are further apart have nothing to do with each other. Mail that waits for a name asks every hour at least.
-const FAILURES_APART: Duration = Duration::from_secs(2 * 60 * 60);
+const FAILURE_STREAK_GAP_MAX: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// See the module.
 #[derive(Debug)]
@@ -45,39 +45,39 @@ pub(crate) struct Servers {
 #[derive(Debug)]
 struct Server {
     address: SocketAddr,
-    state: Mutex<State>,
+    state: Mutex<ServerHealth>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
+struct ServerHealth {
     /// When it last answered anything.
-    heard: Option<Instant>,
+    last_response: Option<Instant>,
     /// None of its last answers was of use.
-    failing: Option<Failing>,
+    failing: Option<FailureStreak>,
     /// It kept silent: until then the others come first.
-    rests: Option<Instant>,
+    backoff_until: Option<Instant>,
 }
 
 /// Failures in a row.
 #[derive(Clone, Copy, Debug)]
-struct Failing {
+struct FailureStreak {
     since: Instant,
     last: Instant,
     times: u32,
 }
 
-impl Failing {
+impl FailureStreak {
     /// One more, after those `before`.
-    fn after(before: Option<Failing>, now: Instant) -> Failing {
-        let begins = Failing {
+    fn after(before: Option<FailureStreak>, now: Instant) -> FailureStreak {
+        let begins = FailureStreak {
             since: now,
             last: now,
             times: 1,
         };
         let Some(before) = before else { return begins };
         match now.saturating_duration_since(before.last) {
-            apart if apart < ONE_FAILURE => before,
-            apart if apart < FAILURES_APART => Failing {
+            apart if apart < FAILURE_MERGE_WINDOW => before,
+            apart if apart < FAILURE_STREAK_GAP_MAX => FailureStreak {
                 last: now,
                 times: before.times.saturating_add(1),
                 ..before
@@ -88,31 +88,31 @@ impl Failing {
 
     /// Whether the server is out of order, and not only one of its answers was.
     fn is_lasting(self, now: Instant) -> bool {
-        self.times >= GIVEN_UP_TIMES
-            && now.saturating_duration_since(self.since) >= GIVEN_UP_AFTER
-            && now.saturating_duration_since(self.last) < FAILURES_APART
+        self.times >= DOWN_AFTER_FAILURES
+            && now.saturating_duration_since(self.since) >= DOWN_AFTER
+            && now.saturating_duration_since(self.last) < FAILURE_STREAK_GAP_MAX
     }
 }
 
 /// Why there is no answer that counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
-    pub(crate) kind: Kind,
+    pub(crate) kind: FailureKind,
     text: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FailureKind {
     /// No server answered at all.
     Silent,
     /// A server answered that it cannot or will not find out.
     Refused,
     /// One says that there is no such name, and one before it gave no answer.
-    Doubtful,
+    UnconfirmedNxDomain,
 }
 
 impl Failure {
-    pub(crate) fn new(kind: Kind, text: impl Into<String>) -> Failure {
+    pub(crate) fn new(kind: FailureKind, text: impl Into<String>) -> Failure {
         let text = text.into();
         Failure { kind, text }
     }
@@ -125,9 +125,9 @@ impl fmt::Display for Failure {
 }
 
 /// A server as it is written: its port only where it is another one than usual.
-struct Shown(SocketAddr);
+struct DisplayAddress(SocketAddr);
 
-impl fmt::Display for Shown {
+impl fmt::Display for DisplayAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.port() {
             DNS_PORT => self.0.ip().fmt(f),
@@ -138,9 +138,9 @@ impl fmt::Display for Shown {
 
 impl fmt::Display for Servers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, server) in self.all.iter().enumerate() {
-            let comma = if place > 0 { ", " } else { "" };
-            write!(f, "{comma}{}", Shown(server.address))?;
+        for (index, server) in self.all.iter().enumerate() {
+            let comma = if index > 0 { ", " } else { "" };
+            write!(f, "{comma}{}", DisplayAddress(server.address))?;
         }
         Ok(())
     }
@@ -167,38 +167,40 @@ impl Servers {
             dnssec,
         };
         // By place, what the server said last instead of an answer, and whether it said anything.
-        let mut failed: Vec<Option<Fault>> = vec![None; self.all.len()];
-        let asked = tokio::time::timeout(QUESTION_MAX, self.ask_all(&question, &mut failed)).await;
+        let mut failed: Vec<Option<ServerError>> = vec![None; self.all.len()];
+        let asked = tokio::time::timeout(QUERY_TIMEOUT, self.ask_all(&question, &mut failed)).await;
         if let Ok(Some(answer)) = asked {
             return answer;
         }
-        let said = failed.iter().flatten();
-        let kind = match said.clone().any(|fault| fault.heard) {
-            true => Kind::Refused,
-            false => Kind::Silent,
+        let result = failed.iter().flatten();
+        let kind = match result.clone().any(|fault| fault.responded) {
+            true => FailureKind::Refused,
+            false => FailureKind::Silent,
         };
-        let said: Vec<&str> = said.map(|fault| fault.text.as_str()).collect();
+        let result: Vec<&str> = result.map(|fault| fault.text.as_str()).collect();
         let advice = match kind {
-            Kind::Silent => "; see that they run, or name other name servers",
+            FailureKind::Silent => "; see that they run, or name other name servers",
             _ => "",
         };
-        Err(Failure::new(kind, said.join("; ") + advice))
+        Err(Failure::new(kind, result.join("; ") + advice))
     }
 
     async fn ask_all(
         &self,
         question: &Question,
-        failed: &mut [Option<Fault>],
+        failed: &mut [Option<ServerError>],
     ) -> Option<Result<Message, Failure>> {
         for _ in 0..self.attempts {
-            for place in self.order() {
-                match self.all[place].ask(question, self.timeout).await {
+            for index in self.order() {
+                match self.all[index].ask(question, self.timeout).await {
                     Ok(answer) => {
                         let is_absence = answer.metadata.response_code == ResponseCode::NXDomain;
-                        let doubt = is_absence.then(|| self.doubt(place, failed)).flatten();
-                        return Some(doubt.map_or(Ok(answer), Err));
+                        let unconfirmed_nxdomain = is_absence
+                            .then(|| self.unconfirmed_nxdomain(index, failed))
+                            .flatten();
+                        return Some(unconfirmed_nxdomain.map_or(Ok(answer), Err));
                     }
-                    Err(fault) => failed[place] = Some(fault),
+                    Err(fault) => failed[index] = Some(fault),
                 }
             }
         }
@@ -209,18 +211,22 @@ impl Servers {
     fn order(&self) -> Vec<usize> {
         let now = Instant::now();
         let mut places: Vec<usize> = (0..self.all.len()).collect();
-        places.sort_by_key(|place| {
-            self.all[*place]
+        places.sort_by_key(|index| {
+            self.all[*index]
                 .state()
-                .rests
+                .backoff_until
                 .is_some_and(|until| until > now)
         });
         places
     }
 
     /// Why "no such name" of the server at this place does not count yet.
-    fn doubt(&self, place: usize, failed: &[Option<Fault>]) -> Option<Failure> {
-        let earlier = self.all[..place].iter().zip(failed);
+    fn unconfirmed_nxdomain(
+        &self,
+        index: usize,
+        failed: &[Option<ServerError>],
+    ) -> Option<Failure> {
+        let earlier = self.all[..index].iter().zip(failed);
         let mut in_doubt = earlier.filter(|(server, fault)| match server.state().failing {
             Some(failing) => !failing.is_lasting(Instant::now()),
             None => fault.is_some(),
@@ -228,7 +234,7 @@ impl Servers {
         let (first, fault) = in_doubt.next()?;
         let says = format!(
             "{} says that there is no such name",
-            Shown(self.all[place].address)
+            DisplayAddress(self.all[index].address)
         );
         let text = match fault {
             Some(fault) => format!(
@@ -237,58 +243,61 @@ impl Servers {
             ),
             None => format!(
                 "{} did not answer lately; {says}, which counts when the first has failed for longer",
-                Shown(first.address)
+                DisplayAddress(first.address)
             ),
         };
-        Some(Failure::new(Kind::Doubtful, text))
+        Some(Failure::new(FailureKind::UnconfirmedNxDomain, text))
     }
 }
 
 /// What came instead of an answer.
 #[derive(Clone, Debug)]
-struct Fault {
+struct ServerError {
     /// The server said something.
-    heard: bool,
+    responded: bool,
     text: String,
 }
 
 impl Server {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ServerHealth> {
         // Plain times: a panic elsewhere cannot leave them half changed.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn ask(&self, question: &Question, limit: Duration) -> Result<Message, Fault> {
+    async fn ask(&self, question: &Question, limit: Duration) -> Result<Message, ServerError> {
         let begun = Instant::now();
-        let said = question.ask(self.address, false, limit).await;
+        let result = question.ask(self.address, false, limit).await;
         let mut state = self.state();
-        let heard = said.is_ok();
+        let heard = result.is_ok();
         if heard {
-            state.heard = Some(Instant::now());
-            state.rests = None;
+            state.last_response = Some(Instant::now());
+            state.backoff_until = None;
         }
         let kind = question.query.query_type();
-        let text = match said.and_then(|answer| useful(answer, kind)) {
+        let text = match result.and_then(|answer| check_response(answer, kind)) {
             Ok(answer) => {
                 state.failing = None;
                 return Ok(answer);
             }
-            Err(text) => format!("{} {text}", Shown(self.address)),
+            Err(text) => format!("{} {text}", DisplayAddress(self.address)),
         };
         // It may answer other questions meanwhile, and keep silent about this one.
-        if state.heard.is_none_or(|heard| heard < begun) {
-            state.rests = Some(Instant::now() + REST);
+        if state.last_response.is_none_or(|heard| heard < begun) {
+            state.backoff_until = Some(Instant::now() + SERVER_BACKOFF);
         }
         if state.failing.is_none() {
             tracing::debug!(text, "a name server fails");
         }
-        state.failing = Some(Failing::after(state.failing, begun));
-        Err(Fault { heard, text })
+        state.failing = Some(FailureStreak::after(state.failing, begun));
+        Err(ServerError {
+            responded: heard,
+            text,
+        })
     }
 }
 
 /// The answer, when it says something of the name; else what it is.
-fn useful(answer: Message, kind: RecordType) -> Result<Message, String> {
+fn check_response(answer: Message, kind: RecordType) -> Result<Message, String> {
     let metadata = &answer.metadata;
     match metadata.response_code {
         ResponseCode::NXDomain => return Ok(answer),
@@ -301,13 +310,13 @@ fn useful(answer: Message, kind: RecordType) -> Result<Message, String> {
     }
     // An empty answer of one that neither knows the zone nor finds out is no "none"; but who asks for the servers of a name learns
     // that a zone above has them.
-    let stands_for_it =
+    let is_conclusive =
         metadata.authoritative || metadata.recursion_available || kind == RecordType::NS;
     let has_soa = answer
         .authorities
         .iter()
         .any(|record| record.record_type() == RecordType::SOA);
-    match answer.answers.is_empty() && !stands_for_it && !has_soa {
+    match answer.answers.is_empty() && !is_conclusive && !has_soa {
         true => Err("is no resolver: it only names other servers".into()),
         false => Ok(answer),
     }
@@ -322,14 +331,14 @@ mod tests {
         let begun = Instant::now();
         let at = |minute: &u64| begun + Duration::from_secs(minute * 60);
         let failures = minutes.iter().map(at);
-        let failing = failures.fold(None, |before, at| Some(Failing::after(before, at)));
+        let failing = failures.fold(None, |before, at| Some(FailureStreak::after(before, at)));
         let last = minutes.last().map(at);
         failing.zip(last).is_some_and(|(f, now)| f.is_lasting(now))
     }
 
     /// One that had not known an answer hours ago, and now kept silent once, cost mail.
     #[test]
-    fn a_server_is_given_up_when_it_goes_on_failing() {
+    fn server_is_down_only_after_sustained_failures() {
         for (minutes, given_up) in [
             (&[0][..], false),
             (&[0, 300], false),

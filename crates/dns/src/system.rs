@@ -12,7 +12,7 @@ use crate::address::DNS_PORT;
 use crate::resolv_conf::{Hosts, ResolvConf};
 
 /// Between two looks at whether the files are others.
-const LOOK: Duration = Duration::from_secs(5);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Where Linux says what the machine is called.
 const HOSTNAME: &str = "/proc/sys/kernel/hostname";
 
@@ -25,15 +25,15 @@ pub(crate) struct Settings {
 
 /// Follows the files.
 #[derive(Debug)]
-pub(crate) struct System {
+pub(crate) struct SystemSettings {
     resolv_conf: PathBuf,
     hosts: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<WatchState>,
 }
 
 #[derive(Debug)]
-struct State {
-    looked: Instant,
+struct WatchState {
+    last_check: Instant,
     stamps: [Stamp; 2],
     settings: Arc<Settings>,
 }
@@ -41,15 +41,15 @@ struct State {
 /// Device, file, size and time of the last change; a file that is not there has none.
 type Stamp = Option<(u64, u64, u64, i64, i64)>;
 
-impl System {
+impl SystemSettings {
     /// Reads the files. What is missing or cannot be read is as if it were empty, as for the system itself; the log says so.
-    pub(crate) fn new(resolv_conf: &Path, hosts: &Path) -> System {
-        let state = State {
-            looked: Instant::now(),
+    pub(crate) fn new(resolv_conf: &Path, hosts: &Path) -> SystemSettings {
+        let state = WatchState {
+            last_check: Instant::now(),
             stamps: [resolv_conf, hosts].map(stamp),
-            settings: Arc::new(read(resolv_conf, hosts, &own_server())),
+            settings: Arc::new(read(resolv_conf, hosts, &default_servers())),
         };
-        System {
+        SystemSettings {
             resolv_conf: resolv_conf.to_owned(),
             hosts: hosts.to_owned(),
             state: Mutex::new(state),
@@ -60,8 +60,8 @@ impl System {
     pub(crate) fn settings(&self) -> Arc<Settings> {
         // The state is replaced whole.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.looked.elapsed() >= LOOK {
-            state.looked = Instant::now();
+        if state.last_check.elapsed() >= RELOAD_CHECK_INTERVAL {
+            state.last_check = Instant::now();
             let stamps = [self.resolv_conf.as_path(), &self.hosts].map(stamp);
             if stamps != state.stamps {
                 state.stamps = stamps;
@@ -86,19 +86,19 @@ fn stamp(path: &Path) -> Stamp {
 }
 
 /// Where no server is named the system asks its own machine.
-fn own_server() -> [SocketAddr; 1] {
+fn default_servers() -> [SocketAddr; 1] {
     [(Ipv4Addr::LOCALHOST, DNS_PORT).into()]
 }
 
-/// `else_ask`: the servers when the file names none.
-fn read(resolv_conf: &Path, hosts: &Path, else_ask: &[SocketAddr]) -> Settings {
+/// `fallback_servers`: the servers when the file names none.
+fn read(resolv_conf: &Path, hosts: &Path, fallback_servers: &[SocketAddr]) -> Settings {
     let own = text(Path::new(HOSTNAME));
     let (mut conf, wrong) = ResolvConf::parse(&text(resolv_conf), own.trim());
     for text in wrong {
         tracing::warn!(file = %resolv_conf.display(), "a line is passed over: {text}");
     }
     if conf.servers.is_empty() {
-        conf.servers = else_ask.to_vec();
+        conf.servers = fallback_servers.to_vec();
     }
     let hosts = Hosts::parse(&text(hosts));
     Settings { conf, hosts }
@@ -107,7 +107,7 @@ fn read(resolv_conf: &Path, hosts: &Path, else_ask: &[SocketAddr]) -> Settings {
 /// Comments are in any encoding.
 fn text(path: &Path) -> String {
     match fs::read(path) {
-        Ok(octets) => String::from_utf8_lossy(&octets).into_owned(),
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => {
             if error.kind() != ErrorKind::NotFound {
                 tracing::warn!(file = %path.display(), %error, "names are resolved as if this file were empty");
@@ -126,12 +126,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let (resolv_conf, hosts) = (dir.path().join("resolv.conf"), dir.path().join("hosts"));
         fs::write(&resolv_conf, "nameserver 192.0.2.1\n").expect("written");
-        let system = System::new(&resolv_conf, &hosts);
+        let system = SystemSettings::new(&resolv_conf, &hosts);
         let look = || {
             let long_ago = Instant::now()
-                .checked_sub(LOOK)
+                .checked_sub(RELOAD_CHECK_INTERVAL)
                 .expect("the machine runs for longer");
-            system.state.lock().expect("nobody panicked").looked = long_ago;
+            system.state.lock().expect("nobody panicked").last_check = long_ago;
             system.settings()
         };
         let first = look();

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use dns::{Authorities, TxtAnswer};
+use dns::{AuthoritativeResolver, TxtAnswer};
 
 #[allow(
     dead_code,
@@ -17,8 +17,9 @@ const SERVERS: [IpAddr; 2] = [
 ];
 
 /// Names of servers, and of the texts that they have.
-fn shown(said: &[(String, TxtAnswer)]) -> Vec<String> {
-    said.iter()
+fn shown(answers: &[(String, TxtAnswer)]) -> Vec<String> {
+    answers
+        .iter()
         .map(|(server, answer)| match answer {
             TxtAnswer::Found { texts, ttl } => {
                 let texts: Vec<&str> = texts
@@ -34,7 +35,7 @@ fn shown(said: &[(String, TxtAnswer)]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn each_server_of_the_nearest_zone_is_asked_and_aliases_are_followed_to_theirs() {
+async fn queries_every_authoritative_server_and_follows_cnames() {
     let Some(port) = knot::port(&SERVERS) else {
         return;
     };
@@ -57,7 +58,7 @@ async fn each_server_of_the_nearest_zone_is_asked_and_aliases_are_followed_to_th
     let second = [("example.test", late.as_str()), ("other.test", other)];
     let _first = knot::Knot::start(SERVERS[0], port, &first);
     let _second = knot::Knot::start(SERVERS[1], port, &second);
-    let authorities = Authorities::with_name_servers(&[(SERVERS[0], port).into()])
+    let authorities = AuthoritativeResolver::with_name_servers(&[(SERVERS[0], port).into()])
         .expect("one resolver")
         .at_port(port);
     for (name, expected) in [
@@ -78,13 +79,13 @@ async fn each_server_of_the_nearest_zone_is_asked_and_aliases_are_followed_to_th
             &["ns1.example.test silent", "ns2.example.test silent"],
         ),
     ] {
-        let said = shown(&authorities.txt(name).await);
-        assert_eq!(&said[..expected.len()], expected, "{name}: {said:?}");
+        let answers = shown(&authorities.txt(name).await);
+        assert_eq!(&answers[..expected.len()], expected, "{name}: {answers:?}");
     }
     // 5,000 octets come over TCP.
-    for (_, said) in authorities.txt("long.example.test").await {
-        let TxtAnswer::Found { texts, .. } = said else {
-            panic!("{said:?}");
+    for (_, answers) in authorities.txt("long.example.test").await {
+        let TxtAnswer::Found { texts, .. } = answers else {
+            panic!("{answers:?}");
         };
         assert_eq!(texts, [long.repeat(20)]);
     }

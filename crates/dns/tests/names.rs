@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::ops::Deref;
 use std::time::{Duration, Instant};
 
-use dns::{AddressAnswer, Authorities, MxAnswer, Resolver, TxtAnswer};
+use dns::{AddressAnswer, AuthoritativeResolver, MxAnswer, Resolver, TxtAnswer};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::MX;
 use hickory_resolver::proto::rr::{Name, RData, Record};
@@ -13,28 +13,28 @@ use hickory_resolver::proto::rr::{Name, RData, Record};
 #[path = "support/double.rs"]
 mod double;
 
-use double::{Double, Response, code, records, say};
+use double::{FakeNameServer, Response, code, records, respond};
 
 /// A resolver with files of its own, as `/etc/resolv.conf` and `/etc/hosts`, which stay as long as it does.
-struct World {
+struct TestResolver {
     resolver: Resolver,
     _files: tempfile::TempDir,
 }
 
-impl World {
-    fn new(resolv_conf: &str, hosts: &str) -> World {
+impl TestResolver {
+    fn new(resolv_conf: &str, hosts: &str) -> TestResolver {
         let files = tempfile::tempdir().unwrap();
         let at = |name: &str| files.path().join(name);
         std::fs::write(at("resolv.conf"), resolv_conf).unwrap();
         std::fs::write(at("hosts"), hosts).unwrap();
-        World {
+        TestResolver {
             resolver: Resolver::with_files(&at("resolv.conf"), &at("hosts")),
             _files: files,
         }
     }
 }
 
-impl Deref for World {
+impl Deref for TestResolver {
     type Target = Resolver;
 
     fn deref(&self) -> &Resolver {
@@ -43,15 +43,15 @@ impl Deref for World {
 }
 
 /// These servers, in this order, each waited for one second.
-fn in_order(servers: &[SocketAddr]) -> World {
+fn in_order(servers: &[SocketAddr]) -> TestResolver {
     let servers: String = servers
         .iter()
         .map(|server| format!("nameserver {server}\n"))
         .collect();
-    World::new(&format!("{servers}options timeout:1 attempts:1\n"), "")
+    TestResolver::new(&format!("{servers}options timeout:1 attempts:1\n"), "")
 }
 
-fn of(answer: &MxAnswer) -> Vec<&str> {
+fn mx_hosts(answer: &MxAnswer) -> Vec<&str> {
     match answer {
         MxAnswer::Hosts(hosts) => hosts.iter().map(|host| host.host.as_str()).collect(),
         _ => Vec::new(),
@@ -72,13 +72,13 @@ fn cluster(question: &str, _: bool) -> Response {
 }
 
 #[tokio::test]
-async fn a_declared_host_is_found_as_the_system_finds_it_and_a_recipients_domain_as_it_stands() {
-    let names = Double::start(cluster).await;
+async fn search_list_applies_only_to_configured_hosts() {
+    let names = FakeNameServer::start(cluster).await;
     let resolv_conf = format!(
         "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver {}\noptions ndots:5\n",
         names.address
     );
-    let resolver = World::new(&resolv_conf, "192.0.2.7 old_mx\r\n");
+    let resolver = TestResolver::new(&resolv_conf, "192.0.2.7 old_mx\r\n");
     for host in [
         "mx",
         "mx.mail",
@@ -87,32 +87,38 @@ async fn a_declared_host_is_found_as_the_system_finds_it_and_a_recipients_domain
         "mx.mail.svc.cluster.local.",
     ] {
         assert_eq!(
-            resolver.declared(host).await,
+            resolver.resolve_configured_host(host).await,
             Ok(ips(&["192.0.2.25"])),
             "{host}"
         );
     }
-    assert_eq!(resolver.declared("Old_MX").await, Ok(ips(&["192.0.2.7"])));
     assert_eq!(
-        resolver.declared("localhost").await,
+        resolver.resolve_configured_host("Old_MX").await,
+        Ok(ips(&["192.0.2.7"]))
+    );
+    assert_eq!(
+        resolver.resolve_configured_host("localhost").await,
         Ok(ips(&["127.0.0.1", "::1"]))
     );
-    names.asked();
-    let error = resolver.declared("mx.mail.svc.").await.unwrap_err();
+    names.queries();
+    let error = resolver
+        .resolve_configured_host("mx.mail.svc.")
+        .await
+        .unwrap_err();
     assert!(error.contains("mx.mail.svc (127.0.0.1:"), "{error}");
     assert_eq!(resolver.mx("mail").await, MxAnswer::NoDomain);
     assert_eq!(resolver.addresses("mx.mail").await, AddressAnswer::NoDomain);
-    let asked = names.asked();
+    let queries = names.queries();
     assert!(
-        !asked.is_empty() && asked.iter().all(|question| !question.contains("cluster")),
-        "{asked:?}"
+        !queries.is_empty() && queries.iter().all(|question| !question.contains("cluster")),
+        "{queries:?}"
     );
 }
 
 #[tokio::test]
-async fn others_that_are_asked_about_the_world_do_not_hide_the_services_of_the_cluster() {
-    let names = Double::start(cluster).await;
-    let world = Double::start(|question, _| match question {
+async fn custom_name_servers_keep_cluster_services_resolvable() {
+    let names = FakeNameServer::start(cluster).await;
+    let world = FakeNameServer::start(|question, _| match question {
         "mx.example A" => records(&["mx.example A 192.0.2.1"]),
         _ => code(ResponseCode::NXDomain),
     })
@@ -121,37 +127,38 @@ async fn others_that_are_asked_about_the_world_do_not_hide_the_services_of_the_c
         "search mail.svc.cluster.local cluster.local\nnameserver {}\noptions ndots:5\n",
         names.address
     );
-    let resolver = World::new(&resolv_conf, "");
+    let resolver = TestResolver::new(&resolv_conf, "");
     resolver.use_name_servers(&[world.address]);
     assert_eq!(
-        resolver.declared("mx.mail.svc").await,
+        resolver.resolve_configured_host("mx.mail.svc").await,
         Ok(ips(&["192.0.2.25"]))
     );
     assert_eq!(
-        resolver.declared("mx.mail.svc.cluster.local.").await,
+        resolver
+            .resolve_configured_host("mx.mail.svc.cluster.local.")
+            .await,
         Ok(ips(&["192.0.2.25"]))
     );
     assert_eq!(
-        resolver.declared("mx.example").await,
+        resolver.resolve_configured_host("mx.example").await,
         Ok(ips(&["192.0.2.1"]))
     );
-    names.asked();
+    names.queries();
     assert_eq!(resolver.mx("shop.example").await, MxAnswer::NoDomain);
     assert!(
-        names.asked().is_empty(),
+        names.queries().is_empty(),
         "only the world's servers know mail domains"
     );
 }
 
 #[tokio::test]
-async fn what_is_no_answer_goes_on_to_the_next_server_and_never_says_that_a_domain_does_not_exist()
-{
-    let good = || Double::start(|_, _| records(&["shop.example MX mx.shop.example"]));
-    let gone = || Double::start(|_, _| code(ResponseCode::NXDomain));
+async fn failures_fail_over_and_never_become_nxdomain() {
+    let good = || FakeNameServer::start(|_, _| records(&["shop.example MX mx.shop.example"]));
+    let gone = || FakeNameServer::start(|_, _| code(ResponseCode::NXDomain));
     let lame = || {
-        let mut said = records(&[]).unwrap();
-        said.recursive = false;
-        Some(said)
+        let mut response = records(&[]).unwrap();
+        response.recursive = false;
+        Some(response)
     };
     let faults: [fn() -> Response; 5] = [
         || code(ResponseCode::ServFail),
@@ -161,13 +168,17 @@ async fn what_is_no_answer_goes_on_to_the_next_server_and_never_says_that_a_doma
         lame,
     ];
     for (number, fault) in faults.into_iter().enumerate() {
-        let first = Double::start(move |_, _| fault()).await;
+        let first = FakeNameServer::start(move |_, _| fault()).await;
         let (good, gone) = (good().await, gone().await);
         let answer = in_order(&[first.address, good.address])
             .mx("shop.example")
             .await;
-        assert_eq!(of(&answer), ["mx.shop.example"], "{number}: {answer:?}");
-        assert_eq!(first.asked().len(), 1, "{number}: it was asked first");
+        assert_eq!(
+            mx_hosts(&answer),
+            ["mx.shop.example"],
+            "{number}: {answer:?}"
+        );
+        assert_eq!(first.queries().len(), 1, "{number}: it was asked first");
         for servers in [&[first.address][..], &[first.address, gone.address]] {
             let answer = in_order(servers).mx("shop.example").await;
             let MxAnswer::TempFail(text) = answer else {
@@ -185,30 +196,30 @@ async fn what_is_no_answer_goes_on_to_the_next_server_and_never_says_that_a_doma
                 .await,
             MxAnswer::NoDomain
         );
-        assert!(good.asked().len() == 1, "{number}");
+        assert!(good.queries().len() == 1, "{number}");
     }
 }
 
 #[tokio::test]
-async fn a_quick_server_does_not_outrun_the_one_before_it() {
-    let slow = Double::start(|_, _| {
-        let mut said = records(&["shop.example MX mx.shop.example"]).unwrap();
-        said.after = Duration::from_millis(500);
-        Some(said)
+async fn servers_are_queried_sequentially() {
+    let slow = FakeNameServer::start(|_, _| {
+        let mut response = records(&["shop.example MX mx.shop.example"]).unwrap();
+        response.after = Duration::from_millis(500);
+        Some(response)
     })
     .await;
-    let quick = Double::start(|_, _| code(ResponseCode::NXDomain)).await;
+    let quick = FakeNameServer::start(|_, _| code(ResponseCode::NXDomain)).await;
     let answer = in_order(&[slow.address, quick.address])
         .mx("shop.example")
         .await;
-    assert_eq!(of(&answer), ["mx.shop.example"]);
-    assert!(quick.asked().is_empty());
+    assert_eq!(mx_hosts(&answer), ["mx.shop.example"]);
+    assert!(quick.queries().is_empty());
 }
 
 #[tokio::test]
 async fn a_silent_server_is_waited_for_once_and_then_asked_last() {
-    let silent = Double::start(|_, _| None).await;
-    let good = Double::start(|question, _| {
+    let silent = FakeNameServer::start(|_, _| None).await;
+    let good = FakeNameServer::start(|question, _| {
         let domain = question.split(' ').next().unwrap();
         records(&[&format!("{domain} MX mx.example")])
     })
@@ -216,13 +227,13 @@ async fn a_silent_server_is_waited_for_once_and_then_asked_last() {
     let resolver = in_order(&[silent.address, good.address]);
     for number in 0..10 {
         let answer = resolver.mx(&format!("d{number}.example")).await;
-        assert_eq!(of(&answer), ["mx.example"]);
+        assert_eq!(mx_hosts(&answer), ["mx.example"]);
     }
-    assert_eq!(silent.asked(), ["d0.example MX"]);
+    assert_eq!(silent.queries(), ["d0.example MX"]);
 }
 
 #[tokio::test]
-async fn a_record_that_breaks_a_rule_and_has_a_plain_meaning_is_followed() {
+async fn nonstandard_records_are_followed() {
     let odd = |labels: &[&[u8]]| {
         let name = Name::from_labels(labels.iter().copied()).unwrap();
         let owner = Name::from_ascii("odd.example.").unwrap();
@@ -235,8 +246,8 @@ async fn a_record_that_breaks_a_rule_and_has_a_plain_meaning_is_followed() {
         odd(&[b"192", b"0", b"2", b"9"]),
         odd(&[]),
     ];
-    let names = Double::start(move |question, _| match question {
-        "odd.example MX" => say(ResponseCode::NoError, hosts.clone()),
+    let names = FakeNameServer::start(move |question, _| match question {
+        "odd.example MX" => respond(ResponseCode::NoError, hosts.clone()),
         "alias.example MX" => records(&["alias.example CNAME there.example"]),
         "there.example MX" => records(&["there.example MX mx.example"]),
         "mx.example A" => records(&["mx.example CNAME a.example", "a.example A 192.0.2.3"]),
@@ -249,17 +260,23 @@ async fn a_record_that_breaks_a_rule_and_has_a_plain_meaning_is_followed() {
     let resolver = in_order(&[names.address]);
     let answer = resolver.mx("odd.example").await;
     assert_eq!(
-        of(&answer).len(),
+        mx_hosts(&answer).len(),
         4,
         "the null MX beside them says nothing: {answer:?}"
     );
-    names.asked();
-    for host in of(&answer) {
+    names.queries();
+    for host in mx_hosts(&answer) {
         resolver.addresses(host).await;
-        let asked = names.asked();
-        assert!(asked.contains(&format!("{host} A")), "{host}: {asked:?}");
+        let queries = names.queries();
+        assert!(
+            queries.contains(&format!("{host} A")),
+            "{host}: {queries:?}"
+        );
     }
-    assert_eq!(of(&resolver.mx("alias.example").await), ["mx.example"]);
+    assert_eq!(
+        mx_hosts(&resolver.mx("alias.example").await),
+        ["mx.example"]
+    );
     assert_eq!(
         resolver.addresses("mx.example").await,
         AddressAnswer::Found(ips(&["192.0.2.3"]))
@@ -268,7 +285,7 @@ async fn a_record_that_breaks_a_rule_and_has_a_plain_meaning_is_followed() {
 }
 
 #[tokio::test]
-async fn long_answers_come_over_tcp_and_where_that_is_barred_with_edns() {
+async fn truncation_falls_back_to_tcp_then_edns() {
     let many = |question: &str, _: bool| {
         assert_eq!(question, "many.example MX");
         let lines: Vec<String> = (0..30)
@@ -276,51 +293,51 @@ async fn long_answers_come_over_tcp_and_where_that_is_barred_with_edns() {
             .collect();
         records(&lines.iter().map(String::as_str).collect::<Vec<_>>())
     };
-    let open = Double::start(many).await;
+    let open = FakeNameServer::start(many).await;
     assert_eq!(
-        of(&in_order(&[open.address]).mx("many.example").await).len(),
+        mx_hosts(&in_order(&[open.address]).mx("many.example").await).len(),
         30
     );
     assert_eq!(
-        open.asked(),
+        open.queries(),
         ["many.example MX", "many.example MX over TCP"]
     );
-    let barred = Double::without_tcp(many).await;
+    let barred = FakeNameServer::without_tcp(many).await;
     assert_eq!(
-        of(&in_order(&[barred.address]).mx("many.example").await).len(),
+        mx_hosts(&in_order(&[barred.address]).mx("many.example").await).len(),
         30
     );
     assert_eq!(
-        barred.asked(),
+        barred.queries(),
         ["many.example MX", "many.example MX with EDNS"]
     );
 }
 
 #[tokio::test]
-async fn the_servers_of_a_zone_need_not_know_edns() {
+async fn authoritative_query_falls_back_without_edns() {
     for to_edns in [
         Some(ResponseCode::FormErr),
         Some(ResponseCode::NotImp),
         None,
     ] {
-        let names = Double::start(move |question, with_edns| match question {
+        let names = FakeNameServer::start(move |question, with_edns| match question {
             _ if with_edns => to_edns.and_then(code),
             "zone.example NS" => records(&["zone.example NS ns.example"]),
             "ns.example A" => records(&["ns.example A 127.0.0.1"]),
             "zone.example TXT" => {
-                let mut said = records(&["zone.example TXT v=DKIM1"]).unwrap();
-                said.authoritative = true;
-                Some(said)
+                let mut response = records(&["zone.example TXT v=DKIM1"]).unwrap();
+                response.authoritative = true;
+                Some(response)
             }
             _ => records(&[]),
         })
         .await;
-        let authorities = Authorities::with_name_servers(&[names.address])
+        let authorities = AuthoritativeResolver::with_name_servers(&[names.address])
             .unwrap()
             .at_port(names.address.port());
-        let said = authorities.txt("zone.example").await;
-        let [(_, TxtAnswer::Found { texts, .. })] = &said[..] else {
-            panic!("{to_edns:?}: {said:?}");
+        let response = authorities.txt("zone.example").await;
+        let [(_, TxtAnswer::Found { texts, .. })] = &response[..] else {
+            panic!("{to_edns:?}: {response:?}");
         };
         assert_eq!(texts, &["v=DKIM1"]);
     }
@@ -328,7 +345,7 @@ async fn the_servers_of_a_zone_need_not_know_edns() {
 
 #[tokio::test]
 async fn a_zone_that_never_answers_for_ipv6_is_asked_once() {
-    let names = Double::start(|question, _| match question {
+    let names = FakeNameServer::start(|question, _| match question {
         "mx.example A" => records(&["mx.example A 192.0.2.1"]),
         _ => None,
     })
@@ -340,9 +357,9 @@ async fn a_zone_that_never_answers_for_ipv6_is_asked_once() {
             AddressAnswer::Found(ips(&["192.0.2.1"]))
         );
     }
-    let mut asked = names.asked();
-    asked.sort();
-    assert_eq!(asked, ["mx.example A", "mx.example AAAA"]);
+    let mut queries = names.queries();
+    queries.sort();
+    assert_eq!(queries, ["mx.example A", "mx.example AAAA"]);
 }
 
 /// Prints what servers with gaps cost: `cargo test -p dns --test names -- --ignored --nocapture figures`.
@@ -379,21 +396,21 @@ async fn figures() {
     ];
     println!("server             first, ms  again, ms  questions");
     for (name, script) in cases {
-        let names = Double::start(script).await;
+        let names = FakeNameServer::start(script).await;
         let resolver = Resolver::with_name_servers(&[names.address]).unwrap();
         let (mut first, mut again) = (Duration::ZERO, Duration::ZERO);
         for number in 0..DOMAINS {
             let domain = format!("d{number}.example");
             for total in [&mut first, &mut again] {
                 let start = Instant::now();
-                for host in of(&resolver.mx(&domain).await) {
+                for host in mx_hosts(&resolver.mx(&domain).await) {
                     resolver.addresses(host).await;
                 }
                 *total += start.elapsed();
             }
         }
         let each = |total: Duration| total.as_secs_f64() * 1000.0 / f64::from(DOMAINS);
-        let questions = names.asked().len() as f64 / f64::from(DOMAINS);
+        let questions = names.queries().len() as f64 / f64::from(DOMAINS);
         let (first, again) = (each(first), each(again));
         println!("{name:<18} {first:>9.2}  {again:>9.3}  {questions:>9.1}");
     }

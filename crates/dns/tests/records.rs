@@ -11,7 +11,7 @@ use hickory_resolver::proto::rr::{Name, RData, Record};
 #[path = "support/double.rs"]
 mod double;
 
-use double::{Double, Response, code, records, say};
+use double::{FakeNameServer, Response, code, records, respond};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -25,13 +25,13 @@ fn secure(response: Response) -> Response {
 }
 
 #[tokio::test]
-async fn the_four_answers_are_told_apart_and_all_but_failures_are_kept() {
-    let server = Double::start(|question, _| match question {
+async fn answers_are_distinguished_and_cached_except_failures() {
+    let server = FakeNameServer::start(|question, _| match question {
         "text.example TXT" => {
             let strings = TXT::from_bytes(vec![b"v=spf1 ", b"\x96all"]);
             let name = Name::from_ascii("text.example.").unwrap();
             let record = Record::from_rdata(name, 60, RData::TXT(strings));
-            say(ResponseCode::NoError, vec![record])
+            respond(ResponseCode::NoError, vec![record])
         }
         "text.example A" => records(&[]),
         "text.example AAAA" => records(&["text.example AAAA 2001:db8::1"]),
@@ -55,12 +55,12 @@ async fn the_four_answers_are_told_apart_and_all_but_failures_are_kept() {
         assert_eq!(resolver.txt("no..name").await, Answer::NoDomain);
         let names = Answer::Found(vec!["host.example".to_owned()]);
         assert_eq!(resolver.ptr(ip("::ffff:192.0.2.1")).await, names);
-        assert_eq!(server.asked().len(), questions);
+        assert_eq!(server.queries().len(), questions);
     }
     for _ in 0..2 {
         let answer = resolver.txt("broken.example").await;
-        assert!(matches!(answer, Answer::TempFail(why) if why.contains("SERVFAIL")));
-        assert!(!server.asked().is_empty());
+        assert!(matches!(answer, Answer::TempFail(reason) if reason.contains("SERVFAIL")));
+        assert!(!server.queries().is_empty());
     }
 }
 
@@ -141,8 +141,8 @@ fn script() -> Scripted {
 }
 
 #[tokio::test]
-async fn tlsa_records_count_where_the_way_to_them_is_secure() {
-    let server = Double::start(zones).await;
+async fn tlsa_records_require_a_secure_chain() {
+    let server = FakeNameServer::start(zones).await;
     let network = Resolver::with_name_servers(&[server.address]).unwrap();
     let at = |base: &str| HostTlsa::Secure {
         base: base.into(),
@@ -180,8 +180,8 @@ async fn tlsa_records_count_where_the_way_to_them_is_secure() {
 
 /// Otherwise an attacker could switch DANE off by dropping one packet.
 #[tokio::test]
-async fn silence_about_ipv6_leaves_a_host_secure() {
-    let server = Double::start(|question, edns| match question.ends_with("AAAA") {
+async fn aaaa_timeout_keeps_host_secure() {
+    let server = FakeNameServer::start(|question, edns| match question.ends_with("AAAA") {
         true => None,
         false => zones(question, edns),
     })

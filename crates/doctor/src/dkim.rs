@@ -5,17 +5,17 @@ use futures::future::join_all;
 use resource::dkim::{PublicKey, record_name};
 use verify::dkim::{Key, KeyType};
 
-use crate::finding::About;
+use crate::finding::FindingBuilder;
 use crate::{Check, Finding, Record, Selector, Subject, Verdict};
 
 /// Bits that an RSA key should have (RFC 8301 section 3.2).
-const RSA_BITS_ADVISED: usize = 2048;
+const RSA_BITS_RECOMMENDED: usize = 2048;
 
 pub(crate) async fn check(resolver: &Resolver, subject: &Subject) -> Vec<Finding> {
     if subject.selectors.is_empty() {
         // The DNS cannot list the selectors of a domain.
         let remedy = "Name the selectors with --selector, or give the domain a key and its resources with -f.";
-        let about = About(Check::Dkim, &subject.domain);
+        let about = FindingBuilder(Check::Dkim, &subject.domain);
         return vec![about.warn("not checked: no selector is known", remedy)];
     }
     join_all(subject.selectors.iter().map(|one| selector(resolver, one))).await
@@ -23,10 +23,10 @@ pub(crate) async fn check(resolver: &Resolver, subject: &Subject) -> Vec<Finding
 
 async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
     let name = record_name(&selector.name, &selector.domain);
-    let about = About(Check::Dkim, &name);
+    let about = FindingBuilder(Check::Dkim, &name);
     let records = match crate::txt(resolver, &name).await {
         Ok(records) => records,
-        Err(why) => return about.unknown(&why),
+        Err(error) => return about.unknown(&error),
     };
     let replace = |verdict: Verdict, found: &str| match &selector.key {
         Some(key) => about
@@ -47,7 +47,7 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
         [] => return replace(Verdict::Fail, "there is no record"),
         [record] => match Key::parse(record) {
             // Our own verifier is more lenient than section 3.6.1 lets others be.
-            Ok(_) if PublicKey::of_record(&String::from_utf8_lossy(record)).is_none() => {
+            Ok(_) if PublicKey::from_record(&String::from_utf8_lossy(record)).is_none() => {
                 let found = "strict receivers refuse the record: v must be its first tag, and k in lower case";
                 return replace(Verdict::Fail, found);
             }
@@ -60,7 +60,7 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
         // Section 3.6.2.2: the result is undefined.
         _ => return replace(Verdict::Fail, "there are several records"),
     };
-    let is_ours = selector.key.as_ref().map(|ours| is_same(ours, &key));
+    let is_ours = selector.key.as_ref().map(|ours| is_same_key(ours, &key));
     let what = match key.kind {
         KeyType::Rsa => format!("an RSA key of {} bits", key.bits),
         KeyType::Ed25519 => "an Ed25519 key".to_owned(),
@@ -71,9 +71,9 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
             let found = "the record says t=y, so receivers treat the mail as unsigned";
             replace(Verdict::Warn, found)
         }
-        _ if matches!(key.kind, KeyType::Rsa) && key.bits < RSA_BITS_ADVISED => {
+        _ if matches!(key.kind, KeyType::Rsa) && key.bits < RSA_BITS_RECOMMENDED => {
             let remedy =
-                format!("Sign with a key of {RSA_BITS_ADVISED} bits, under a new selector.");
+                format!("Sign with a key of {RSA_BITS_RECOMMENDED} bits, under a new selector.");
             about.warn(format!("{what}, which is weak"), remedy)
         }
         Some(true) => about.pass(format!("{what}: the one that signs")),
@@ -82,6 +82,6 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
 }
 
 /// An RSA key may be published bare (section 3.6.1), and is then the end of its SubjectPublicKeyInfo.
-fn is_same(ours: &PublicKey, published: &Key) -> bool {
-    ours.octets.ends_with(&published.data)
+fn is_same_key(ours: &PublicKey, published: &Key) -> bool {
+    ours.bytes.ends_with(&published.data)
 }

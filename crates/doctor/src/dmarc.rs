@@ -8,50 +8,56 @@ use dns::Resolver;
 use futures::future::join_all;
 use verify::dmarc::{self, Alignment, AlignmentChecker, Discovery, LookupError, Policy};
 
-use crate::finding::About;
+use crate::finding::FindingBuilder;
 use crate::{Check, Finding, Record, Subject, Verdict};
 
 const DUPLICATED: &str = "there are several records, so receivers use none of them";
 
 pub(crate) async fn check(resolver: &Resolver, subject: &Subject) -> Finding {
-    let own = name_of(&subject.domain);
-    let about = About(Check::Dmarc, &own);
+    let own = record_name(&subject.domain);
+    let about = FindingBuilder(Check::Dmarc, &own);
     // Discovery ignores several records at one name if a parent has a policy.
     match crate::txt(resolver, &own).await {
-        Err(why) => return about.unknown(&why),
+        Err(reason) => return about.unknown(&reason),
         Ok(all) if all.iter().filter(|text| dmarc::is_record(text)).count() > 1 => {
-            return unusable(resolver, &subject.domain, Verdict::Fail, DUPLICATED).await;
+            return unusable_record_finding(resolver, &subject.domain, Verdict::Fail, DUPLICATED)
+                .await;
         }
         Ok(_) => {}
     }
     match dmarc::discover(resolver, &subject.domain).await {
-        Discovery::TempFail(why) => about.unknown(&why),
+        Discovery::TempFail(reason) => about.unknown(&reason),
         Discovery::Missing => {
             let found = "there is no record that begins with v=DMARC1";
-            unusable(resolver, &subject.domain, Verdict::Fail, found).await
+            unusable_record_finding(resolver, &subject.domain, Verdict::Fail, found).await
         }
         Discovery::Several { domain } => {
-            unusable(resolver, &domain, Verdict::Fail, DUPLICATED).await
+            unusable_record_finding(resolver, &domain, Verdict::Fail, DUPLICATED).await
         }
         Discovery::Invalid { domain, fault, .. } => {
             let found = format!("receivers cannot use the record: {fault}");
-            unusable(resolver, &domain, Verdict::Fail, &found).await
+            unusable_record_finding(resolver, &domain, Verdict::Fail, &found).await
         }
         Discovery::Found {
             domain,
             text,
             record,
             policy,
-        } => valid(resolver, subject, &domain, &text, &record, policy).await,
+        } => check_valid_record(resolver, subject, &domain, &text, &record, policy).await,
     }
 }
 
 /// For a domain whose records give receivers no policy.
-async fn unusable(resolver: &Resolver, domain: &str, verdict: Verdict, found: &str) -> Finding {
-    let name = name_of(domain);
-    let about = About(Check::Dmarc, &name);
+async fn unusable_record_finding(
+    resolver: &Resolver,
+    domain: &str,
+    verdict: Verdict,
+    found: &str,
+) -> Finding {
+    let name = record_name(domain);
+    let about = FindingBuilder(Check::Dmarc, &name);
     match dmarc::discover_inherited(resolver, domain).await {
-        Discovery::TempFail(why) => return about.unknown(&why),
+        Discovery::TempFail(reason) => return about.unknown(&reason),
         // A record made from the broken ones could override the parent's with a weaker policy.
         Discovery::Found {
             domain: parent,
@@ -69,7 +75,7 @@ async fn unusable(resolver: &Resolver, domain: &str, verdict: Verdict, found: &s
     }
     let mut records = match crate::txt(resolver, &name).await {
         Ok(records) => records,
-        Err(why) => return about.unknown(&why),
+        Err(reason) => return about.unknown(&reason),
     };
     // Others are there by a wildcard, or for another purpose.
     records.retain(|record| lossy(record).to_ascii_lowercase().contains("dmarc"));
@@ -84,7 +90,7 @@ async fn unusable(resolver: &Resolver, domain: &str, verdict: Verdict, found: &s
 }
 
 /// `owner` is the domain at which the record is published.
-async fn valid(
+async fn check_valid_record(
     resolver: &Resolver,
     subject: &Subject,
     owner: &str,
@@ -92,8 +98,8 @@ async fn valid(
     record: &dmarc::Record,
     policy: Policy,
 ) -> Finding {
-    let name = name_of(owner);
-    let about = About(Check::Dmarc, &name);
+    let name = record_name(owner);
+    let about = FindingBuilder(Check::Dmarc, &name);
     let mut checker = AlignmentChecker::new(resolver);
     match misalignment(&mut checker, subject, record).await {
         Err(error) => return about.unknown(&error.to_string()),
@@ -111,7 +117,7 @@ async fn valid(
     if let Some(fault) = &record.fault {
         let found = format!("the record has a mistake: {fault}");
         if stated_policy(text).is_none() {
-            return unusable(resolver, owner, Verdict::Warn, &found).await;
+            return unusable_record_finding(resolver, owner, Verdict::Warn, &found).await;
         }
         return about
             .warn(found, "Replace the record with this one.")
@@ -131,12 +137,12 @@ async fn valid(
         }
     }
     let consents = consents.into_iter();
-    let asked = consents.map(|name| async { (crate::txt(resolver, &name).await, name) });
+    let lookups = consents.map(|name| async { (crate::txt(resolver, &name).await, name) });
     let mut lacking = Vec::new();
-    for (answer, name) in join_all(asked).await {
+    for (answer, name) in join_all(lookups).await {
         let consent = Record::txt(&name, "v=DMARC1");
         match answer {
-            Err(why) => return about.unknown(&why),
+            Err(reason) => return about.unknown(&reason),
             Ok(records) if records.iter().any(|record| dmarc::is_record(record)) => {}
             Ok(_) if lacking.contains(&consent) => {}
             Ok(_) => lacking.push(consent),
@@ -198,7 +204,7 @@ fn describe(record: &dmarc::Record, policy: Policy) -> String {
     }
 }
 
-fn name_of(domain: &str) -> String {
+fn record_name(domain: &str) -> String {
     format!("_dmarc.{domain}")
 }
 

@@ -111,9 +111,9 @@ impl Finding {
 
 /// A check and the name that it is about: makes its finding.
 #[derive(Clone, Copy)]
-pub(crate) struct About<'a>(pub Check, pub &'a str);
+pub(crate) struct FindingBuilder<'a>(pub Check, pub &'a str);
 
-impl About<'_> {
+impl FindingBuilder<'_> {
     pub(crate) fn pass(self, found: impl Into<String>) -> Finding {
         self.finding(Verdict::Pass, found.into(), None)
     }
@@ -127,9 +127,9 @@ impl About<'_> {
     }
 
     /// The DNS gave no answer.
-    pub(crate) fn unknown(self, why: &str) -> Finding {
+    pub(crate) fn unknown(self, reason: &str) -> Finding {
         let remedy = "Try again, or ask another name server with --resolver.";
-        self.fault(Verdict::Unknown, format!("no answer: {why}"), remedy)
+        self.fault(Verdict::Unknown, format!("no answer: {reason}"), remedy)
     }
 
     pub(crate) fn fault(

@@ -110,12 +110,12 @@ fn records<T>(answer: dns::Answer<T>) -> Result<Vec<T>, String> {
     match answer {
         dns::Answer::Found(records) => Ok(records),
         dns::Answer::NoRecords | dns::Answer::NoDomain => Ok(Vec::new()),
-        dns::Answer::TempFail(why) => Err(why),
+        dns::Answer::TempFail(reason) => Err(reason),
     }
 }
 
 /// For a sentence.
-fn listed(all: impl IntoIterator<Item = impl ToString>) -> String {
+fn comma_separated(all: impl IntoIterator<Item = impl ToString>) -> String {
     let all: Vec<String> = all.into_iter().map(|one| one.to_string()).collect();
     all.join(", ")
 }

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use dns::{Answer, MxHost, Resolver};
 use futures::future::join_all;
 
-use crate::finding::About;
+use crate::finding::FindingBuilder;
 use crate::names::addresses_of;
-use crate::{Check, Finding, Record, Subject, Verdict, listed};
+use crate::{Check, Finding, Record, Subject, Verdict, comma_separated};
 
 /// Of a new record: the usual one, which leaves room on both sides.
 const PREFERENCE: u16 = 10;
@@ -19,7 +19,7 @@ pub(crate) async fn check(
     domain: &str,
     inbound: bool,
 ) -> Finding {
-    let about = About(Check::Mx, domain);
+    let about = FindingBuilder(Check::Mx, domain);
     let relay = subject.mx.as_deref().filter(|_| inbound);
     let record = |mx: &MxHost| Record::mx(domain, mx.preference, &mx.host);
     let replace = |verdict: Verdict, found: &str, old: &[MxHost]| {
@@ -41,7 +41,7 @@ pub(crate) async fn check(
         Verdict::Warn
     };
     let mut hosts = match resolver.mx_records(domain).await {
-        Answer::TempFail(why) => return about.unknown(&why),
+        Answer::TempFail(reason) => return about.unknown(&reason),
         Answer::NoDomain => return replace(Verdict::Fail, "the domain does not exist", &[]),
         Answer::NoRecords => return replace(without, "there is no MX record", &[]),
         Answer::Found(hosts) => hosts,
@@ -54,10 +54,10 @@ pub(crate) async fn check(
             &hosts,
         );
     }
-    let found = join_all(hosts.iter().map(|mx| reached_at(resolver, &mx.host))).await;
+    let found = join_all(hosts.iter().map(|mx| resolve_mx_target(resolver, &mx.host))).await;
     let found: Vec<Vec<IpAddr>> = match found.into_iter().collect() {
         Ok(found) => found,
-        Err(why) => return about.unknown(&why),
+        Err(reason) => return about.unknown(&reason),
     };
     let dead = hosts.iter().zip(&found).filter(|(_, at)| at.is_empty());
     let dead: Vec<MxHost> = dead.map(|(mx, _)| mx.clone()).collect();
@@ -65,7 +65,7 @@ pub(crate) async fn check(
         true => Verdict::Fail,
         false => Verdict::Warn,
     };
-    let faults = listed(dead.iter().map(|mx| fault_of(&mx.host)));
+    let faults = comma_separated(dead.iter().map(|mx| describe_invalid_target(&mx.host)));
     if let Some(relay) = relay.filter(|relay| dead.iter().any(|mx| mx.host == *relay)) {
         // Mail need not come in where it leaves, unless the name is the same.
         let is_ehlo = subject.ehlo.as_deref() == Some(relay);
@@ -81,10 +81,10 @@ pub(crate) async fn check(
         let remedy = "Remove this, or let it name a host that has an address.";
         return about.warn(faults, remedy).removing(dead.iter().map(record));
     }
-    let names = listed(hosts.iter().map(|mx| &mx.host));
+    let names = comma_separated(hosts.iter().map(|mx| &mx.host));
     if let Some(relay) = relay.filter(|relay| hosts.iter().all(|mx| mx.host != *relay)) {
         match addresses_of(resolver, relay).await {
-            Err(why) => return about.unknown(&why),
+            Err(reason) => return about.unknown(&reason),
             Ok(ours) if found.iter().flatten().any(|at| ours.contains(at)) => {}
             Ok(_) => {
                 let found = format!("mail goes to {names}, not to the relay at {relay}");
@@ -98,14 +98,14 @@ pub(crate) async fn check(
 }
 
 /// The addresses of what an MX record names.
-async fn reached_at(resolver: &Resolver, host: &str) -> Result<Vec<IpAddr>, String> {
+async fn resolve_mx_target(resolver: &Resolver, host: &str) -> Result<Vec<IpAddr>, String> {
     match host.is_empty() || host.parse::<IpAddr>().is_ok() {
         true => Ok(Vec::new()),
         false => addresses_of(resolver, host).await,
     }
 }
 
-fn fault_of(host: &str) -> String {
+fn describe_invalid_target(host: &str) -> String {
     match host.parse::<IpAddr>() {
         Ok(_) => format!("{host} is an address where a name belongs"),
         Err(_) if host.is_empty() => "a null MX stands beside others".to_owned(),

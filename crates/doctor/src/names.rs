@@ -4,16 +4,16 @@ use std::net::IpAddr;
 
 use dns::Resolver;
 use futures::future::{join, join_all};
-use resource::Names;
+use resource::HostnameCandidates;
 use verify::{Outcome, iprev};
 
-use crate::finding::About;
-use crate::{Check, Finding, Record, Subject, Verdict, listed, records};
+use crate::finding::FindingBuilder;
+use crate::{Check, Finding, Record, Subject, Verdict, comma_separated, records};
 
 /// The public addresses that mail leaves from; the error says why they are not known.
-pub(crate) type Sources = Result<Vec<IpAddr>, String>;
+pub(crate) type SourceAddresses = Result<Vec<IpAddr>, String>;
 
-pub(crate) async fn sources(resolver: &Resolver, subject: &Subject) -> Sources {
+pub(crate) async fn sources(resolver: &Resolver, subject: &Subject) -> SourceAddresses {
     let mut all = match &subject.ehlo {
         Some(name) if subject.addresses.is_empty() => addresses_of(resolver, name).await?,
         _ => subject.addresses.clone(),
@@ -35,8 +35,8 @@ pub(crate) async fn addresses_of(resolver: &Resolver, host: &str) -> Result<Vec<
 fn is_private(address: &IpAddr) -> bool {
     let is_local = match address {
         IpAddr::V4(v4) => {
-            let is_carriers = matches!(v4.octets(), [100, 64..=127, ..]);
-            v4.is_private() || v4.is_link_local() || is_carriers
+            let is_carrier_grade_nat = matches!(v4.octets(), [100, 64..=127, ..]);
+            v4.is_private() || v4.is_link_local() || is_carrier_grade_nat
         }
         IpAddr::V6(v6) => v6.is_unique_local() || v6.is_unicast_link_local(),
     };
@@ -46,19 +46,19 @@ fn is_private(address: &IpAddr) -> bool {
 pub(crate) async fn check(
     resolver: &Resolver,
     subject: &Subject,
-    sources: &Sources,
+    sources: &SourceAddresses,
 ) -> Vec<Finding> {
     if subject.indirect {
         return Vec::new();
     }
     let name = subject.ehlo.as_deref();
-    let unnamed = About(Check::Ptr, name.unwrap_or(&subject.domain));
+    let unnamed = FindingBuilder(Check::Ptr, name.unwrap_or(&subject.domain));
     let ours = match sources {
         Ok(ours) => ours,
-        Err(why) => {
+        Err(reason) => {
             return vec![
-                About(Check::Ehlo, unnamed.1).unknown(why),
-                unnamed.unknown(why),
+                FindingBuilder(Check::Ehlo, unnamed.1).unknown(reason),
+                unnamed.unknown(reason),
             ];
         }
     };
@@ -66,7 +66,7 @@ pub(crate) async fn check(
     let wanted = name.filter(|name| is_qualified(name));
     let each = ours
         .iter()
-        .map(|address| reverse(resolver, *address, wanted));
+        .map(|address| check_reverse_name(resolver, *address, wanted));
     let (mut findings, greeting) = join(join_all(each), ehlo(resolver, subject, ours)).await;
     let remedy = "Name the public addresses that mail leaves from with --address.";
     for address in subject
@@ -75,7 +75,7 @@ pub(crate) async fn check(
         .filter(|address| is_private(address))
     {
         let found = "not checked: receivers never see this private address";
-        findings.push(About(Check::Ptr, &address.to_string()).warn(found, remedy));
+        findings.push(FindingBuilder(Check::Ptr, &address.to_string()).warn(found, remedy));
     }
     if findings.is_empty() {
         findings.push(unnamed.warn("not checked: no public address is known", remedy));
@@ -86,9 +86,9 @@ pub(crate) async fn check(
 
 fn is_qualified(name: &str) -> bool {
     // The strictest reading: endings of private networks do not count.
-    let names = Names {
+    let names = HostnameCandidates {
         machine: Some(name),
-        ..Names::default()
+        ..HostnameCandidates::default()
     };
     names.decide().qualified
 }
@@ -97,9 +97,10 @@ async fn ehlo(resolver: &Resolver, subject: &Subject, ours: &[IpAddr]) -> Findin
     let Some(name) = &subject.ehlo else {
         let remedy =
             "Give the relay's name with --ehlo, or resources that have a hostname with -f.";
-        return About(Check::Ehlo, &subject.domain).warn("not checked: no name is known", remedy);
+        return FindingBuilder(Check::Ehlo, &subject.domain)
+            .warn("not checked: no name is known", remedy);
     };
-    let about = About(Check::Ehlo, name);
+    let about = FindingBuilder(Check::Ehlo, name);
     if !is_qualified(name) {
         let domain = &subject.domain;
         let remedy =
@@ -108,15 +109,17 @@ async fn ehlo(resolver: &Resolver, subject: &Subject, ours: &[IpAddr]) -> Findin
     }
     let found = match addresses_of(resolver, name).await {
         Ok(found) => found,
-        Err(why) => return about.unknown(&why),
+        Err(reason) => return about.unknown(&reason),
     };
     let lacking: Vec<&IpAddr> = ours.iter().filter(|one| !found.contains(one)).collect();
     let (verdict, text) = match found.iter().all(is_private) {
         true => (Verdict::Fail, "the name has no public address".to_owned()),
-        false if lacking.is_empty() => return about.pass(format!("leads to {}", listed(&found))),
+        false if lacking.is_empty() => {
+            return about.pass(format!("leads to {}", comma_separated(&found)));
+        }
         false => (
             Verdict::Warn,
-            format!("the name does not lead to {}", listed(&lacking)),
+            format!("the name does not lead to {}", comma_separated(&lacking)),
         ),
     };
     let records = lacking.iter().map(|one| Record::address(name, **one));
@@ -129,11 +132,11 @@ async fn ehlo(resolver: &Resolver, subject: &Subject, ours: &[IpAddr]) -> Findin
     about.fault(verdict, text, remedy).publishing(records)
 }
 
-async fn reverse(resolver: &Resolver, address: IpAddr, ehlo: Option<&str>) -> Finding {
+async fn check_reverse_name(resolver: &Resolver, address: IpAddr, ehlo: Option<&str>) -> Finding {
     let shown = address.to_string();
-    let about = About(Check::Ptr, &shown);
+    let about = FindingBuilder(Check::Ptr, &shown);
     let result = iprev::check(resolver, address).await;
-    let names = listed(&result.names);
+    let names = comma_separated(&result.names);
     let is_ehlo = ehlo.is_some_and(|ehlo| result.names.iter().any(|name| name == ehlo));
     let (verdict, found) = match result.outcome {
         Outcome::TempError => return about.unknown(result.reason.as_deref().unwrap_or(&shown)),

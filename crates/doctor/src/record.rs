@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 /// Octets of one character string of a TXT record (RFC 1035 section 3.3).
-const STRING_OCTETS_MAX: usize = 255;
+const STRING_BYTES_MAX: usize = 255;
 
 /// One record. `Display` gives its line in a zone file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Record {
     /// A TXT record.
     pub fn txt(name: &str, text: impl AsRef<[u8]>) -> Record {
         let text = text.as_ref();
-        let strings: Vec<String> = text.chunks(STRING_OCTETS_MAX).map(quoted).collect();
+        let strings: Vec<String> = text.chunks(STRING_BYTES_MAX).map(quoted).collect();
         Record {
             name: name.to_owned(),
             kind: "TXT",
@@ -72,13 +72,13 @@ impl fmt::Display for Record {
 }
 
 /// Octets that cannot be seen stand as `\DDD`, which also shows where they hide.
-fn quoted(octets: &[u8]) -> String {
+fn quoted(bytes: &[u8]) -> String {
     let mut text = String::from('"');
-    for &octet in octets {
-        match octet {
-            b'"' | b'\\' => text.extend(['\\', char::from(octet)]),
-            b' '..=b'~' => text.push(char::from(octet)),
-            _ => text += &format!("\\{octet:03}"),
+    for &byte in bytes {
+        match byte {
+            b'"' | b'\\' => text.extend(['\\', char::from(byte)]),
+            b' '..=b'~' => text.push(char::from(byte)),
+            _ => text += &format!("\\{byte:03}"),
         }
     }
     text + "\""

@@ -5,54 +5,60 @@ use std::net::{IpAddr, Ipv4Addr};
 use dns::{Resolver, Scripted};
 use futures::future::{join, join_all};
 use verify::Outcome;
-use verify::spf::{self, Problem, Spf};
+use verify::spf::{self, SpfError, SpfResult};
 
-use crate::finding::About;
-use crate::names::Sources;
-use crate::{Check, Finding, Record, Subject, Verdict, listed};
+use crate::finding::FindingBuilder;
+use crate::names::SourceAddresses;
+use crate::{Check, Finding, Record, Subject, Verdict, comma_separated};
 
 /// An address that nobody sends from (RFC 6890: reserved). For it a record is evaluated to its end.
-const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
+const UNAUTHORIZED_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
 /// How a new record ends: other senders of the domain, of whom nothing is known here, are not refused.
-const OTHERS: &str = "~all";
+const DEFAULT_ALL_TERM: &str = "~all";
 
-pub(crate) async fn check(resolver: &Resolver, subject: &Subject, sources: &Sources) -> Finding {
+pub(crate) async fn check(
+    resolver: &Resolver,
+    subject: &Subject,
+    sources: &SourceAddresses,
+) -> Finding {
     // Receivers check the domain in MAIL FROM (section 2.4).
     let domain = subject.return_path.as_ref().unwrap_or(&subject.domain);
-    let about = About(Check::Spf, domain);
+    let about = FindingBuilder(Check::Spf, domain);
     let ours = match sources {
         Ok(ours) => ours,
-        Err(why) => return about.unknown(why),
+        Err(reason) => return about.unknown(reason),
     };
     let mut records = match crate::txt(resolver, domain).await {
         Ok(records) => records,
-        Err(why) => return about.unknown(&why),
+        Err(reason) => return about.unknown(&reason),
     };
     records.retain(|record| spf::is_record(record));
     if records.is_empty() {
-        return missing(about, subject, ours);
+        return missing_record_finding(about, subject, ours);
     }
     let helo = subject.ehlo.as_ref().unwrap_or(domain);
     let evaluate = |address: IpAddr| spf::check(resolver, address, helo, domain);
     let each = join_all(ours.iter().copied().map(evaluate));
-    let (results, stranger) = join(each, evaluate(STRANGER)).await;
-    let mut all = results.iter().chain([&stranger]);
+    let (results, unauthorized) = join(each, evaluate(UNAUTHORIZED_IP)).await;
+    let mut all = results.iter().chain([&unauthorized]);
     if let Some(result) = all.find(|result| result.outcome == Outcome::TempError) {
         return about.unknown(&problem(result));
     }
-    let is_open = stranger.outcome == Outcome::Pass;
+    let is_open = unauthorized.outcome == Outcome::Pass;
     let lacking = ours.iter().zip(&results);
     let lacking = lacking.filter(|(_, result)| is_open || result.outcome != Outcome::Pass);
     let lacking: Vec<IpAddr> = lacking.map(|(address, _)| *address).collect();
-    let mut broken = results.iter().chain([&stranger]);
+    let mut broken = results.iter().chain([&unauthorized]);
     let found = match broken.find(|result| result.outcome == Outcome::PermError) {
         Some(result) if lacking.is_empty() && !ours.is_empty() => {
             format!("permerror for other senders: {}", problem(result))
         }
         Some(result) => format!("permerror: {}", problem(result)),
         None if is_open => "the record allows every address of the Internet".to_owned(),
-        None if !lacking.is_empty() => format!("the record does not allow {}", listed(&lacking)),
-        None if !ours.is_empty() => return about.pass(format!("allows {}", listed(ours))),
+        None if !lacking.is_empty() => {
+            format!("the record does not allow {}", comma_separated(&lacking))
+        }
+        None if !ours.is_empty() => return about.pass(format!("allows {}", comma_separated(ours))),
         None if subject.indirect => {
             return about.pass("the record is valid; the relay's addresses need not be in it");
         }
@@ -72,13 +78,13 @@ pub(crate) async fn check(resolver: &Resolver, subject: &Subject, sources: &Sour
         remedy.push("Publish this record as the domain's only SPF record.".to_owned());
     }
     if !dropped.is_empty() {
-        let dropped = listed(&dropped);
+        let dropped = comma_separated(&dropped);
         remedy.push(format!(
             "It leaves out what cannot be evaluated: {dropped}."
         ));
     }
-    match &stranger.problem {
-        Some(Problem::TooManyLookups | Problem::TooManyVoidLookups) => remedy.push(format!(
+    match &unauthorized.problem {
+        Some(SpfError::TooManyLookups | SpfError::TooManyVoidLookups) => remedy.push(format!(
             "Take out the include, a and mx terms that you do not need, or write their addresses with ip4 and ip6: receivers \
              make {} lookups at most, of which two may find nothing.",
             spf::LOOKUPS_MAX
@@ -95,7 +101,11 @@ pub(crate) async fn check(resolver: &Resolver, subject: &Subject, sources: &Sour
         .publishing([Record::txt(domain, text)])
 }
 
-fn missing(about: About<'_>, subject: &Subject, ours: &[IpAddr]) -> Finding {
+fn missing_record_finding(
+    about: FindingBuilder<'_>,
+    subject: &Subject,
+    ours: &[IpAddr],
+) -> Finding {
     let found = "there is no SPF record";
     if ours.is_empty() {
         let remedy = match subject.indirect {
@@ -104,19 +114,19 @@ fn missing(about: About<'_>, subject: &Subject, ours: &[IpAddr]) -> Finding {
         };
         return about.fail(found, remedy);
     }
-    let terms: Vec<String> = ours.iter().map(term_of).collect();
-    let text = format!("v=spf1 {} {OTHERS}", terms.join(" "));
+    let terms: Vec<String> = ours.iter().map(ip_term).collect();
+    let text = format!("v=spf1 {} {DEFAULT_ALL_TERM}", terms.join(" "));
     let remedy = "Publish this record. Add any other senders of this domain to it.";
     let record = Record::txt(about.1, text);
     about.fail(found, remedy).publishing([record])
 }
 
-fn problem(result: &Spf) -> String {
+fn problem(result: &SpfResult) -> String {
     let problem = result.problem.as_ref();
     problem.map_or_else(|| result.outcome.to_string(), ToString::to_string)
 }
 
-fn term_of(address: &IpAddr) -> String {
+fn ip_term(address: &IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("ip4:{address}"),
         IpAddr::V6(address) => format!("ip6:{address}"),
@@ -130,10 +140,10 @@ async fn repaired(
     records: &[Vec<u8>],
     addresses: &[IpAddr],
 ) -> (String, Vec<String>) {
-    let mut kept: Vec<String> = addresses.iter().map(term_of).collect();
+    let mut kept: Vec<String> = addresses.iter().map(ip_term).collect();
     let (mut dropped, mut end, mut redirect) = (Vec::new(), None, None);
     for record in records {
-        let text = visible(record);
+        let text = strip_zero_width(record);
         let terms: Vec<&str> = text.split_whitespace().skip(1).collect();
         let usable = join_all(terms.iter().map(|term| is_usable(resolver, term))).await;
         for (term, usable) in terms.into_iter().zip(usable) {
@@ -145,7 +155,7 @@ async fn repaired(
             };
             match (lower.as_str(), lower.strip_prefix("redirect=")) {
                 _ if !usable => dropped.push(term.to_owned()),
-                ("all" | "+all", _) => end = Some(OTHERS.to_owned()),
+                ("all" | "+all", _) => end = Some(DEFAULT_ALL_TERM.to_owned()),
                 ("-all" | "~all" | "?all", _) => end = end.or(Some(lower.clone())),
                 (_, Some(_)) if records.len() == 1 && redirect.is_none() => {
                     redirect = Some(term.to_owned());
@@ -157,12 +167,15 @@ async fn repaired(
         }
     }
     // Section 6.1: beside `all`, a redirect does not count.
-    kept.push(end.or(redirect).unwrap_or_else(|| OTHERS.to_owned()));
+    kept.push(
+        end.or(redirect)
+            .unwrap_or_else(|| DEFAULT_ALL_TERM.to_owned()),
+    );
     (format!("v=spf1 {}", kept.join(" ")), dropped)
 }
 
 /// A record without what came with it from a word processor or a web page: other kinds of spaces, and characters without width.
-fn visible(record: &[u8]) -> String {
+fn strip_zero_width(record: &[u8]) -> String {
     let text = String::from_utf8_lossy(record);
     let has_width = |c: &char| {
         !matches!(
@@ -178,7 +191,7 @@ async fn is_usable(resolver: &Resolver, term: &str) -> bool {
     const PROBE: &str = "probe.example";
     // A record's syntax is checked as a whole before any term is evaluated (section 4.6).
     let probe = Scripted::new().with_txt(PROBE, &[&format!("v=spf1 +all {term}")]);
-    let alone = spf::check(&Resolver::scripted(probe), STRANGER, PROBE, PROBE).await;
+    let alone = spf::check(&Resolver::scripted(probe), UNAUTHORIZED_IP, PROBE, PROBE).await;
     if alone.outcome != Outcome::Pass {
         return false;
     }

@@ -6,8 +6,8 @@ use delivery::sts::{FetchError, fetch};
 use futures::future::join;
 use tls_policy::sts::{self, Mode, Policy, RecordError};
 
-use crate::finding::About;
-use crate::{Check, Doctor, Finding, PolicyFile, Record, Verdict, listed};
+use crate::finding::FindingBuilder;
+use crate::{Check, Doctor, Finding, PolicyFile, Record, Verdict, comma_separated};
 
 /// A policy that is kept for less leaves senders unprotected between two messages (section 3.2 expects weeks).
 const MAX_AGE_MIN: Duration = Duration::from_secs(86_400);
@@ -16,11 +16,11 @@ const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
 
 pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let (resolver, name) = (&doctor.resolver, sts::record_name(domain));
-    let about = About(Check::MtaSts, &name);
+    let about = FindingBuilder(Check::MtaSts, &name);
     let (records, hosts) = join(crate::txt(resolver, &name), resolver.mx_records(domain)).await;
     let (mut records, hosts) = match (records, crate::records(hosts)) {
         (Ok(records), Ok(hosts)) => (records, hosts),
-        (Err(why), _) | (_, Err(why)) => return about.unknown(&why),
+        (Err(reason), _) | (_, Err(reason)) => return about.unknown(&reason),
     };
     let mut hosts: Vec<String> = hosts.into_iter().map(|mx| mx.host).collect();
     // What is no host name is the MX check's to find, and stands in no policy.
@@ -30,7 +30,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     if hosts.is_empty() {
         return about.pass("not needed: the domain has no MX host");
     }
-    let announced = sts::Record::of(&records);
+    let announced = sts::Record::from_txt_records(&records);
     // Others are there by a wildcard, or for another purpose.
     records.retain(|record| {
         record
@@ -72,18 +72,18 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let mut policy = match fetch(domain, resolver, proxies, &doctor.tls, port).await {
         Ok(policy) => policy,
         Err(_) if is_missing => return serve(Verdict::Warn, unprotected.to_owned(), first),
-        Err(FetchError::Faulty(why)) => {
+        Err(FetchError::InvalidResponse(reason)) => {
             return serve(
                 Verdict::Fail,
-                format!("no policy from {host}: {why}"),
+                format!("no policy from {host}: {reason}"),
                 first,
             );
         }
-        Err(FetchError::NoAnswer(why)) => {
+        Err(FetchError::Unavailable(reason)) => {
             let remedy = format!("Check that {host} answers HTTPS from here, and try again.");
             return about.fault(
                 Verdict::Unknown,
-                format!("no answer from {host}: {why}"),
+                format!("no answer from {host}: {reason}"),
                 remedy,
             );
         }
@@ -98,7 +98,10 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     // Only a policy without a fault is announced as it stands.
     hosts.retain(|host| !policy.allows(host));
     let (mode, seconds) = (policy.mode, policy.max_age.as_secs());
-    let left_out = format!("the policy (mode {mode}) does not name {}", listed(&hosts));
+    let left_out = format!(
+        "the policy (mode {mode}) does not name {}",
+        comma_separated(&hosts)
+    );
     let (verdict, found) = match mode {
         Mode::None => return serve(Verdict::Warn, "the policy has mode none".to_owned(), first),
         Mode::Enforce if !hosts.is_empty() => (Verdict::Fail, left_out),

@@ -21,7 +21,7 @@ use bytes::BytesMut;
 use mail::trace::{Protocol, Received};
 use mail::{Envelope, Notify, Reply, Ulid};
 use policy::Admission;
-use proto::client::{AppendResult, GIVE_UP, QueueClient};
+use proto::client::{APPEND_DEADLINE, AppendResult, QueueClient};
 use proto::v1::MessageFacts;
 use smtp::server::Commit;
 use tokio::runtime::Handle;
@@ -29,26 +29,28 @@ use tokio::task::JoinHandle;
 
 pub use crate::append_core::CHUNK_BYTES_MAX;
 pub(crate) use crate::append_core::Outcome;
-use crate::append_core::{Outgoing, PARTS_SINCE, Place, chunk_refused, outcome};
-use crate::append_request::{self, Needs};
+use crate::append_core::{
+    Outgoing, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome,
+};
+use crate::append_request::{self, RequiredExtensions};
 use crate::chunk_sizes::ChunkSizes;
-use crate::held::Holdable;
+use crate::held::BufferBudget;
 use crate::inspect::Inspection;
-use crate::memory::{Memory, Share};
+use crate::memory::{MemoryBudget, MemoryReservation};
 use crate::shard_runs::ShardRuns;
 use crate::submitted::Header;
 use crate::tls::NegotiatedTls;
 
 /// A chunk that is too small to be sent for its age waits so many times longer: eight minutes, before the queue takes the
 /// upload for abandoned after ten.
-const SMALL_CHUNK_WAITS: u32 = 4;
+const SMALL_CHUNK_DELAY_FACTOR: u32 = 4;
 
 /// What a node needs to append.
 #[derive(Clone)]
 pub(crate) struct Appender {
     pub queue: QueueClient,
-    pub memory: Memory,
-    pub holdable: Holdable,
+    pub memory: MemoryBudget,
+    pub holdable: BufferBudget,
     /// Name of this node.
     pub node: Arc<str>,
     pub chunk_after: Duration,
@@ -65,13 +67,13 @@ pub(crate) struct Client {
     /// `None`: it came in clear.
     pub tls: Option<NegotiatedTls>,
     /// What we called ourselves to it: that stands in the trace header too.
-    pub greeted_by: Arc<str>,
+    pub server_name: Arc<str>,
     /// It may relay: its mail is put in order.
-    pub submits: bool,
+    pub is_submitter: bool,
 }
 
 /// A message on its way in.
-pub(crate) struct Incoming {
+pub(crate) struct IncomingMessage {
     pub(crate) appender: Appender,
     envelope: Arc<Envelope>,
     /// Of each recipient.
@@ -84,8 +86,8 @@ pub(crate) struct Incoming {
     /// What was sent, and how the rest goes.
     outgoing: Outgoing,
     /// What was not sent yet; with chunks sent, only what came after them.
-    gathered: BytesMut,
-    share: Share,
+    buffer: BytesMut,
+    reservation: MemoryReservation,
     since: Instant,
     chunk_sizes: ChunkSizes,
     /// One chunk at a time: the queue keeps them in the order of their numbers.
@@ -96,7 +98,7 @@ pub(crate) struct Incoming {
     failed: Option<(Reply, &'static str)>,
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingMessage {
     /// The client left, or its message is refused. What the queue is told is sent once and behind the last chunk; if it does not arrive,
     /// time does the same.
     fn drop(&mut self) {
@@ -118,18 +120,18 @@ impl Drop for Incoming {
 impl Appender {
     /// Whether the queue keeps the parts of a message apart: recipients of several tenants, the head of its body, what its sender wants
     /// to be told.
-    pub fn knows_parts(&self) -> bool {
-        self.queue.view().state_machine() >= PARTS_SINCE
+    pub fn supports_split_messages(&self) -> bool {
+        self.queue.view().state_machine() >= SPLIT_MESSAGES_MIN_VERSION
     }
 
-    /// The content of `envelope` is next, of at most `octets_max`.
+    /// The content of `envelope` is next, of at most `bytes_max`.
     pub fn begin(
         &self,
         envelope: Arc<Envelope>,
         admissions: Vec<Admission>,
         client: Client,
-        octets_max: u64,
-    ) -> Incoming {
+        bytes_max: u64,
+    ) -> IncomingMessage {
         let arrived_ms = unix_millis();
         let tls = client.tls.as_ref();
         let tls = tls.map(|tls| format!("{} {}", tls.version, tls.cipher));
@@ -137,22 +139,22 @@ impl Appender {
             helo: &client.helo,
             client: client.address,
             client_name: None,
-            by: &client.greeted_by,
+            by: &client.server_name,
             protocol: client.protocol,
             tls: tls.as_deref(),
             id: "",
             recipients: &envelope.recipients,
             unix_millis: arrived_ms,
         };
-        let (outgoing, leading) = Outgoing::new(trace, self.knows_parts());
-        let header = match client.submits {
-            true => Header::submitted(&envelope, &client.greeted_by, arrived_ms),
-            false => Header::AsItIs,
+        let (outgoing, leading) = Outgoing::new(trace, self.supports_split_messages());
+        let header = match client.is_submitter {
+            true => Header::submitted(&envelope, &client.server_name, arrived_ms),
+            false => Header::Passthrough,
         };
-        let mut gathered = BytesMut::with_capacity(crate::memory::GRAIN);
-        gathered.extend_from_slice(&leading);
-        let octets_max = octets_max.saturating_add(outgoing.trace_bytes() as u64);
-        Incoming {
+        let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT);
+        buffer.extend_from_slice(&leading);
+        let bytes_max = bytes_max.saturating_add(outgoing.trace_bytes() as u64);
+        IncomingMessage {
             appender: self.clone(),
             envelope,
             admissions,
@@ -161,10 +163,10 @@ impl Appender {
             header,
             inspection: None,
             outgoing,
-            gathered,
-            share: self.memory.share(),
+            buffer,
+            reservation: self.memory.share(),
             since: Instant::now(),
-            chunk_sizes: ChunkSizes::new(octets_max),
+            chunk_sizes: ChunkSizes::new(bytes_max),
             in_flight: None,
             queued: false,
             failed: None,
@@ -172,53 +174,54 @@ impl Appender {
     }
 }
 
-impl Incoming {
+impl IncomingMessage {
     /// Takes content. Waits while the node's memory is in use or a chunk is on its way: that is the back-pressure.
-    pub(crate) async fn gather(&mut self, mut content: &[u8]) {
+    pub(crate) async fn buffer_content(&mut self, mut content: &[u8]) {
         while !content.is_empty() && self.failed.is_none() {
-            if self.gathered.len() >= CHUNK_BYTES_MAX {
+            if self.buffer.len() >= CHUNK_BYTES_MAX {
                 self.send_chunk().await;
                 continue;
             }
-            let mut part = content.len().min(CHUNK_BYTES_MAX - self.gathered.len());
-            let least = self.chunk_sizes.least();
+            let mut part = content.len().min(CHUNK_BYTES_MAX - self.buffer.len());
+            let least = self.chunk_sizes.min_size();
             // Whoever waits for memory must hold none, or all wait for each other.
-            if self.gathered.is_empty() {
+            if self.buffer.is_empty() {
                 let wanted = part.max(least);
-                if !self.share.grow_now(wanted) {
-                    self.share.grow(wanted).await;
+                if !self.reservation.try_grow(wanted) {
+                    self.reservation.grow(wanted).await;
                 }
-            } else if !self.share.grow_now(self.gathered.len() + part) {
-                if self.gathered.len() < least {
+            } else if !self.reservation.try_grow(self.buffer.len() + part) {
+                if self.buffer.len() < least {
                     // So much was taken before the chunk began.
-                    part = part.min(least - self.gathered.len());
-                } else if self.gathered.len() > self.outgoing.leading() || self.outgoing.is_upload()
+                    part = part.min(least - self.buffer.len());
+                } else if self.buffer.len() > self.outgoing.prefix_len()
+                    || self.outgoing.is_upload()
                 {
                     self.send_chunk().await;
                     continue;
                 } else {
-                    self.share.grow(self.gathered.len() + part).await;
+                    self.reservation.grow(self.buffer.len() + part).await;
                 }
             }
-            self.gathered.extend_from_slice(&content[..part]);
+            self.buffer.extend_from_slice(&content[..part]);
             content = &content[part..];
         }
     }
 
     /// Whether the queue kept the parts of a message apart when this one began.
-    pub fn knows_parts(&self) -> bool {
+    pub fn supports_split_messages(&self) -> bool {
         self.outgoing.has_head()
     }
 
     /// Puts fields above the trace header: see [`Outgoing::prepend`].
     pub fn prepend(&mut self, fields: &[u8]) {
-        self.outgoing.prepend(fields, &mut self.gathered);
+        self.outgoing.prepend(fields, &mut self.buffer);
     }
 
     /// Its sender is probably forged, so neither we nor a next hop that knows DSN report to it (RFC 3461 section 4.1). The return path stays
     /// for the recipient to see.
-    pub fn report_nothing(&mut self) {
-        if !self.knows_parts() {
+    pub fn suppress_dsns(&mut self) {
+        if !self.supports_split_messages() {
             return;
         }
         let envelope = Arc::make_mut(&mut self.envelope);
@@ -238,11 +241,11 @@ impl Incoming {
     }
 
     /// Replaces the admissions, one for each recipient.
-    pub fn readmit(&mut self, admissions: Vec<Admission>) {
+    pub fn set_admissions(&mut self, admissions: Vec<Admission>) {
         self.admissions = admissions;
     }
 
-    /// All its items begin held. Needs [`Incoming::knows_parts`].
+    /// All its items begin held. Needs [`IncomingMessage::supports_split_messages`].
     pub fn hold(&mut self, reason: &str) {
         let reason: Arc<str> = reason.into();
         for admission in &mut self.admissions {
@@ -251,45 +254,45 @@ impl Incoming {
     }
 
     /// When what was gathered goes to the queue although it is no full chunk, or what is held is looked at.
-    pub fn due(&self) -> Option<Instant> {
+    pub fn flush_deadline(&self) -> Option<Instant> {
         if let Some(held) = self.held() {
-            return Some(held.looked() + self.appender.chunk_after);
+            return Some(held.last_check() + self.appender.chunk_after);
         }
-        let waiting = self.failed.is_none() && !self.gathered.is_empty();
-        let patience = match self.gathered.len() < self.chunk_sizes.least() {
-            true => self.appender.chunk_after * SMALL_CHUNK_WAITS,
+        let waiting = self.failed.is_none() && !self.buffer.is_empty();
+        let delay = match self.buffer.len() < self.chunk_sizes.min_size() {
+            true => self.appender.chunk_after * SMALL_CHUNK_DELAY_FACTOR,
             false => self.appender.chunk_after,
         };
-        waiting.then(|| self.since + patience)
+        waiting.then(|| self.since + delay)
     }
 
     /// Sends what was gathered, if it is due.
     pub async fn flush_if_due(&mut self, now: Instant) {
-        if self.due().is_none_or(|due| due > now) {
+        if self.flush_deadline().is_none_or(|due| due > now) {
             return;
         }
         match self.held().is_some() {
-            true => self.make_way(now),
+            true => self.defer_if_stalled(now),
             false => self.send_chunk().await,
         }
     }
 
     /// The final dot: appends with this priority, and says what became of it.
     pub async fn finish(mut self, commit: &Commit, priority: i8) -> Outcome {
-        if !self.outgoing.goes_whole(self.gathered.len()) {
-            if !self.gathered.is_empty() {
+        if !self.outgoing.fits_single_request(self.buffer.len()) {
+            if !self.buffer.is_empty() {
                 self.send_chunk().await;
             }
-            self.chunk_stored().await;
+            self.await_in_flight_chunk().await;
         }
-        if let Some((reply, why)) = self.failed.take() {
-            return Outcome::Refused(self.upload_id(), reply, why);
+        if let Some((reply, reason)) = self.failed.take() {
+            return Outcome::Refused(self.upload_id(), reply, reason);
         }
-        let Some(place) = self.draw(true).await else {
+        let Some(place) = self.assign_id_and_shard(true).await else {
             return Outcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };
         let facts = self.facts(place.id, commit, priority);
-        let content = std::mem::take(&mut self.gathered).freeze();
+        let content = std::mem::take(&mut self.buffer).freeze();
         let append = self.outgoing.finish(facts, content);
         let result = self.appender.queue.append(place.shard, append).await;
         let outcome = outcome(place.id, result);
@@ -299,12 +302,12 @@ impl Incoming {
 
     /// Its id, if that was drawn.
     pub fn id(&self) -> Option<Ulid> {
-        self.outgoing.place().map(|place| place.id)
+        self.outgoing.placement().map(|place| place.id)
     }
 
     /// The id of a message of which the queue has heard.
     fn upload_id(&self) -> Option<Ulid> {
-        let place = self.outgoing.place();
+        let place = self.outgoing.placement();
         place
             .filter(|_| self.outgoing.is_upload())
             .map(|place| place.id)
@@ -312,19 +315,19 @@ impl Incoming {
 
     /// Hands what was gathered to the queue as the next chunk, after the one before it was stored.
     async fn send_chunk(&mut self) {
-        self.chunk_stored().await;
+        self.await_in_flight_chunk().await;
         self.since = Instant::now();
-        if self.failed.is_some() || self.gathered.is_empty() {
+        if self.failed.is_some() || self.buffer.is_empty() {
             return;
         }
-        let Some(place) = self.draw_id().await else {
+        let Some(place) = self.assign_id().await else {
             return self.fail(Reply::queue_unreachable(), "unreachable");
         };
-        let data = std::mem::take(&mut self.gathered).freeze();
+        let data = std::mem::take(&mut self.buffer).freeze();
         self.chunk_sizes.cut(data.len());
         let chunk = self.outgoing.chunk(place, data);
         let queue = self.appender.queue.clone();
-        let share = std::mem::replace(&mut self.share, self.appender.memory.share());
+        let share = std::mem::replace(&mut self.reservation, self.appender.memory.share());
         self.in_flight = Some(tokio::spawn(async move {
             let result = queue.append(place.shard, chunk).await;
             drop(share);
@@ -333,48 +336,48 @@ impl Incoming {
     }
 
     /// Waits for the chunk on its way.
-    async fn chunk_stored(&mut self) {
+    async fn await_in_flight_chunk(&mut self) {
         let Some(task) = self.in_flight.take() else {
             return;
         };
         let refused = match task.await {
-            Ok(result) => chunk_refused(result),
+            Ok(result) => chunk_rejection(result),
             Err(error) => {
                 tracing::error!(%error, "the task that sends a chunk ended; the message is refused");
                 Some((Reply::try_again(), "error"))
             }
         };
-        if let Some((reply, why)) = refused {
-            self.fail(reply, why);
+        if let Some((reply, reason)) = refused {
+            self.fail(reply, reason);
         }
     }
 
     /// Nothing of this message is needed any more but the reply.
-    pub(crate) fn fail(&mut self, reply: Reply, why: &'static str) {
-        self.failed = Some((reply, why));
+    pub(crate) fn fail(&mut self, reply: Reply, reason: &'static str) {
+        self.failed = Some((reply, reason));
         self.inspection = None;
         if matches!(self.header, Header::Collecting(..)) {
-            self.header = Header::AsItIs;
+            self.header = Header::Passthrough;
         }
-        self.gathered = BytesMut::new();
-        self.share = self.appender.memory.share();
+        self.buffer = BytesMut::new();
+        self.reservation = self.appender.memory.share();
     }
 
     /// Draws the message's id, once. It fixes the shard for good, so it needs the count of shards; `None`: no queue node told it in
     /// time.
-    pub async fn draw_id(&mut self) -> Option<Place> {
-        self.draw(false).await
+    pub async fn assign_id(&mut self) -> Option<Placement> {
+        self.assign_id_and_shard(false).await
     }
 
     /// Only a message that is appended at once joins a run: uploads in one shard would share its limit for them.
-    async fn draw(&mut self, joins_run: bool) -> Option<Place> {
-        if let Some(place) = self.outgoing.place() {
+    async fn assign_id_and_shard(&mut self, joins_run: bool) -> Option<Placement> {
+        if let Some(place) = self.outgoing.placement() {
             return Some(place);
         }
         let queue = &self.appender.queue;
         let mut view = queue.view();
         if view.shards() == 0 {
-            view = queue.ready(GIVE_UP).await.ok()?;
+            view = queue.ready(APPEND_DEADLINE).await.ok()?;
         }
         let mut random = rand::random();
         if joins_run {
@@ -385,14 +388,14 @@ impl Incoming {
         }
         let id = queue.new_message_id(unix_millis(), random);
         let shard = view.shard_of(id);
-        let place = Place { id, shard };
-        self.outgoing.draw(place, &mut self.gathered);
+        let place = Placement { id, shard };
+        self.outgoing.assign_id(place, &mut self.buffer);
         Some(place)
     }
 
     fn facts(&self, id: Ulid, commit: &Commit, priority: i8) -> MessageFacts {
         let header = &commit.header;
-        let needs = Needs::of(commit, self.outgoing.trace_is_ascii());
+        let needs = RequiredExtensions::from_commit(commit, self.outgoing.trace_is_ascii());
         let (envelope, admissions) = (&self.envelope, &self.admissions);
         let mut facts = append_request::message(id, envelope, needs, admissions, rand::random());
         facts.header_size = (self.outgoing.trace_bytes() + header.size) as u32;

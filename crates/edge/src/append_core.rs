@@ -11,14 +11,14 @@ use proto::client::AppendResult;
 use proto::v1::append_request::What;
 use proto::v1::{AppendAbandon, AppendChunk, AppendMessage, HeadDigest, MessageFacts};
 
-pub use crate::append_request::{Needs, message};
+pub use crate::append_request::{RequiredExtensions, message};
 
 /// Octets of one chunk, and of the largest body that goes as a whole (queue.proto, AppendChunk).
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The version of the queue's state machine that keeps the parts of a message apart.
-pub const PARTS_SINCE: u32 = 4;
+pub const SPLIT_MESSAGES_MIN_VERSION: u32 = 4;
 /// The text of an id that is not drawn yet: as long as the real one, which is written over it.
-const ID_PLACE: &str = "00000000000000000000000000";
+const ID_PLACEHOLDER: &str = "00000000000000000000000000";
 
 /// How a message ended at the edge.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub enum Outcome {
 
 /// Where a message goes: its id fixes its shard for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct Placement {
     /// Its id.
     pub id: Ulid,
     /// The shard that the id names.
@@ -48,28 +48,28 @@ pub struct Outgoing {
     trace_bytes: usize,
     trace_ascii: bool,
     /// Where the id stands in it.
-    id_at: usize,
-    place: Option<Place>,
+    id_offset: usize,
+    placement: Option<Placement>,
     chunks: u32,
     /// Of the chunks, from the first on: it is large, and most messages have none.
     digester: Option<Box<Digester>>,
     /// Of the chunks.
-    octets: u64,
+    chunked_bytes: u64,
 }
 
 impl Outgoing {
-    /// Gives also what leads its content. `trace`: the relay's own field, in which the id comes later. `apart`: the queue keeps heads apart.
-    pub fn new(trace: Received<'_>, apart: bool) -> (Outgoing, Vec<u8>) {
-        let id = ID_PLACE;
+    /// Gives also what leads its content. `trace`: the relay's own field, in which the id comes later. `separate_head`: the queue keeps heads apart.
+    pub fn new(trace: Received<'_>, separate_head: bool) -> (Outgoing, Vec<u8>) {
+        let id = ID_PLACEHOLDER;
         let trace = Received { id, ..trace }.compose();
-        let marker = format!(" id {ID_PLACE}");
+        let marker = format!(" id {ID_PLACEHOLDER}");
         // The first one: what stands before it has no space in it, and the recipient behind it may have this in quotes.
-        let id_at = trace
+        let id_offset = trace
             .windows(marker.len())
             .position(|w| w == marker.as_bytes())
-            .map_or(0, |at| at + marker.len() - ID_PLACE.len());
+            .map_or(0, |at| at + marker.len() - ID_PLACEHOLDER.len());
         let (trace_bytes, trace_ascii) = (trace.len(), trace.is_ascii());
-        let (head, leading) = match apart {
+        let (head, leading) = match separate_head {
             true => (Some(trace), Vec::new()),
             false => (None, trace),
         };
@@ -77,11 +77,11 @@ impl Outgoing {
             head,
             trace_bytes,
             trace_ascii,
-            id_at,
-            place: None,
+            id_offset,
+            placement: None,
             chunks: 0,
             digester: None,
-            octets: 0,
+            chunked_bytes: 0,
         };
         (outgoing, leading)
     }
@@ -95,7 +95,7 @@ impl Outgoing {
             None => *content = BytesMut::from(&[fields, content].concat()[..]),
         }
         self.trace_bytes += fields.len();
-        self.id_at += fields.len();
+        self.id_offset += fields.len();
         self.trace_ascii &= fields.is_ascii();
     }
 
@@ -115,7 +115,7 @@ impl Outgoing {
     }
 
     /// Octets before the content that no client sent.
-    pub fn leading(&self) -> usize {
+    pub fn prefix_len(&self) -> usize {
         match self.head {
             Some(_) => 0,
             None => self.trace_bytes,
@@ -123,8 +123,8 @@ impl Outgoing {
     }
 
     /// Where it goes, once that is known.
-    pub fn place(&self) -> Option<Place> {
-        self.place
+    pub fn placement(&self) -> Option<Placement> {
+        self.placement
     }
 
     /// Chunks of it were sent.
@@ -132,9 +132,9 @@ impl Outgoing {
         self.chunks > 0
     }
 
-    /// All of it goes in one request: nothing was sent, and the content is no longer than `octets`.
-    pub fn goes_whole(&self, octets: usize) -> bool {
-        !self.is_upload() && octets + self.head_bytes() <= CHUNK_BYTES_MAX
+    /// All of it goes in one request: nothing was sent, and the content is no longer than `content_len`.
+    pub fn fits_single_request(&self, content_len: usize) -> bool {
+        !self.is_upload() && content_len + self.head_bytes() <= CHUNK_BYTES_MAX
     }
 
     fn head_bytes(&self) -> usize {
@@ -142,21 +142,21 @@ impl Outgoing {
     }
 
     /// Its id is drawn: before anything of it is sent, and once. `content`: what was gathered.
-    pub fn draw(&mut self, place: Place, content: &mut [u8]) {
-        self.place = Some(place);
+    pub fn assign_id(&mut self, place: Placement, content: &mut [u8]) {
+        self.placement = Some(place);
         let trace = match &mut self.head {
             Some(head) => &mut head[..],
             None => content,
         };
-        if let Some(room) = trace.get_mut(self.id_at..self.id_at + ID_PLACE.len()) {
+        if let Some(room) = trace.get_mut(self.id_offset..self.id_offset + ID_PLACEHOLDER.len()) {
             room.copy_from_slice(place.id.to_string().as_bytes());
         }
     }
 
     /// The next chunk; the queue must have the one before it.
-    pub fn chunk(&mut self, place: Place, data: Bytes) -> What {
+    pub fn chunk(&mut self, place: Placement, data: Bytes) -> What {
         self.digester.get_or_insert_default().update(&data);
-        self.octets += data.len() as u64;
+        self.chunked_bytes += data.len() as u64;
         let seq = self.chunks;
         self.chunks += 1;
         let message = proto::ulid_bytes(place.id);
@@ -169,32 +169,32 @@ impl Outgoing {
         if !head.is_empty() {
             facts.head = Some(HeadDigest {
                 size: head.len() as u32,
-                digest: Bytes::copy_from_slice(&Digest::of(head).0),
+                digest: Bytes::copy_from_slice(&Digest::compute(head).0),
             });
         }
-        let (octets, digest, body) = match &self.digester {
+        let (content_len, digest, body) = match &self.digester {
             Some(digester) => {
                 facts.chunks = self.chunks;
                 let head = Bytes::copy_from_slice(head);
-                (self.octets, digester.finish(), head)
+                (self.chunked_bytes, digester.finish(), head)
             }
             None => {
                 let body = match head.is_empty() {
                     true => content.clone(),
                     false => [head, &content].concat().into(),
                 };
-                (content.len() as u64, Digest::of(&content), body)
+                (content.len() as u64, Digest::compute(&content), body)
             }
         };
-        facts.size = octets + head.len() as u64;
+        facts.size = content_len + head.len() as u64;
         facts.digest = Bytes::copy_from_slice(&digest.0);
         let facts = Some(facts);
         What::Append(AppendMessage { facts, body })
     }
 
     /// What the queue is told when nothing more comes: it need not keep the chunks until it finds them too old.
-    pub fn abandon(&self) -> Option<(Place, What)> {
-        let place = self.place.filter(|_| self.is_upload())?;
+    pub fn abandon(&self) -> Option<(Placement, What)> {
+        let place = self.placement.filter(|_| self.is_upload())?;
         let message = proto::ulid_bytes(place.id);
         Some((place, What::Abandon(AppendAbandon { message })))
     }
@@ -206,14 +206,14 @@ pub fn outcome(id: Ulid, result: AppendResult) -> Outcome {
         AppendResult::Created | AppendResult::AlreadyQueued => Outcome::Queued(id),
         AppendResult::GaveUp { unknown: true } => Outcome::Unknown(id),
         other => {
-            let (reply, why) = chunk_refused(other).unwrap_or((Reply::try_again(), "error"));
-            Outcome::Refused(Some(id), reply, why)
+            let (reply, reason) = chunk_rejection(other).unwrap_or((Reply::try_again(), "error"));
+            Outcome::Refused(Some(id), reply, reason)
         }
     }
 }
 
 /// What a client hears when a chunk was not stored. A chunk alone makes no message, so an unknown outcome may be told.
-pub fn chunk_refused(result: AppendResult) -> Option<(Reply, &'static str)> {
+pub fn chunk_rejection(result: AppendResult) -> Option<(Reply, &'static str)> {
     match result {
         AppendResult::ChunkStored => None,
         AppendResult::Full => Some((Reply::queue_full(), "full")),

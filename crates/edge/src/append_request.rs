@@ -28,24 +28,29 @@ const _: () = assert!(FACTS_BYTES_FIXED < FACTS_BYTES_MAX);
 
 /// Counts what the recipients of a transaction will take in the log.
 #[derive(Debug)]
-pub(crate) struct Room(usize);
+pub(crate) struct RecipientBudget(usize);
 
-impl Default for Room {
-    fn default() -> Room {
-        Room(FACTS_BYTES_MAX - FACTS_BYTES_FIXED)
+impl Default for RecipientBudget {
+    fn default() -> RecipientBudget {
+        RecipientBudget(FACTS_BYTES_MAX - FACTS_BYTES_FIXED)
     }
 }
 
-impl Room {
+impl RecipientBudget {
     /// Takes room for a recipient; false: there is none, and nothing was taken. Counts each as an item of its own, so the
     /// estimate is never too small.
-    pub fn take(&mut self, recipient: &Mailbox, admission: &Admission, dsn: &RecipientDsn) -> bool {
-        let address = recipient.octets();
+    pub fn try_reserve(
+        &mut self,
+        recipient: &Mailbox,
+        admission: &Admission,
+        dsn: &RecipientDsn,
+    ) -> bool {
+        let address = recipient.byte_len();
         let principal = admission.principal.as_ref().map_or(0, |name| name.len());
         let owner = admission.tenant.len() + admission.class.len() + principal;
         let hold = admission.hold.as_ref().map_or(0, |reason| reason.len());
-        let octets = 2 * address + owner + hold + dsn.original.len() + 8 * FRAMING_BYTES;
-        match self.0.checked_sub(octets) {
+        let size = 2 * address + owner + hold + dsn.original.len() + 8 * FRAMING_BYTES;
+        match self.0.checked_sub(size) {
             Some(left) => self.0 = left,
             None => return false,
         }
@@ -53,26 +58,26 @@ impl Room {
     }
 
     /// As much of the reason for a hold as there is room for with each of so many recipients.
-    pub fn fitting<'a>(&self, reason: &'a str, recipients: usize) -> &'a str {
-        let octets = (self.0 / recipients.max(1)).clamp(HOLD_BYTES_MIN, HOLD_BYTES_MAX);
-        &reason[..reason.floor_char_boundary(octets)]
+    pub fn truncate_hold_reason<'a>(&self, reason: &'a str, recipients: usize) -> &'a str {
+        let max_len = (self.0 / recipients.max(1)).clamp(HOLD_BYTES_MIN, HOLD_BYTES_MAX);
+        &reason[..reason.floor_char_boundary(max_len)]
     }
 }
 
 /// What a message asks of whoever takes it next. What the client declared is only what it may ask: many clients declare
 /// 8BITMIME and SMTPUTF8 for plain ASCII, which any host takes (RFC 6152 section 3, RFC 6531 section 3.2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct RequiredExtensions {
     /// 8BITMIME: octets above 127 stand in it.
     eight_bit: bool,
     /// SMTPUTF8: they stand in its header block. Addresses speak for themselves, at each item.
     smtputf8: bool,
 }
 
-impl Needs {
+impl RequiredExtensions {
     /// `trace_ascii`: of the field that we put before the content.
-    pub fn of(commit: &Commit, trace_ascii: bool) -> Needs {
-        Needs {
+    pub fn from_commit(commit: &Commit, trace_ascii: bool) -> RequiredExtensions {
+        RequiredExtensions {
             eight_bit: commit.eight_bit || !trace_ascii,
             // Who did not ask for it and sends such a header gets what it got before SMTPUTF8: eight bits.
             smtputf8: commit.envelope.smtputf8 && (commit.header.eight_bit || !trace_ascii),
@@ -85,7 +90,7 @@ impl Needs {
 pub fn message(
     id: Ulid,
     envelope: &Envelope,
-    needs: Needs,
+    needs: RequiredExtensions,
     admissions: &[Admission],
     trace: [u64; 3],
 ) -> MessageFacts {
@@ -111,8 +116,8 @@ pub fn message(
     }
 }
 
-/// Where a message came from. `of`: what its facts say of that already.
-pub(crate) fn origin(of: Origin, client: &Client, header: &HeaderSummary, node: &str) -> Origin {
+/// Where a message came from. `base`: what its facts say of that already.
+pub(crate) fn origin(base: Origin, client: &Client, header: &HeaderSummary, node: &str) -> Origin {
     let tls = client.tls.as_ref();
     Origin {
         message_id: header.message_id.clone().unwrap_or_default(),
@@ -122,7 +127,7 @@ pub(crate) fn origin(of: Origin, client: &Client, header: &HeaderSummary, node: 
         edge: node.into(),
         tls_version: tls.map_or_else(String::new, |tls| tls.version.into()),
         tls_cipher: tls.map_or_else(String::new, |tls| tls.cipher.clone()),
-        ..of
+        ..base
     }
 }
 
@@ -184,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_needs_what_it_holds_and_not_what_was_declared() {
+    fn required_extensions_depend_on_content() {
         let needs = |declared: (bool, bool), content: bool, header: bool, trace_ascii: bool| {
             let mut envelope = Envelope::new(ReversePath::Null);
             (envelope.eight_bit, envelope.smtputf8) = declared;
@@ -197,7 +202,7 @@ mod tests {
                     ..HeaderSummary::default()
                 },
             };
-            let needs = Needs::of(&commit, trace_ascii);
+            let needs = RequiredExtensions::from_commit(&commit, trace_ascii);
             (needs.eight_bit, needs.smtputf8)
         };
         let (nothing, all) = ((false, false), (true, true));
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_says_whose_it_is_where_that_is_not_the_messages_owner() {
+    fn item_has_owner_only_if_it_differs_from_message() {
         let mut envelope = Envelope::new(ReversePath::Null);
         let addresses = ["a@a.example", "b@b.example", "c@a.example", "d@b.example"];
         envelope.recipients = mailboxes(addresses.map(String::from));
@@ -267,9 +272,9 @@ mod tests {
     }
 
     #[test]
-    fn the_estimate_of_recipients_is_never_below_what_the_wire_takes() {
+    fn recipient_estimate_is_at_least_encoded_size() {
         use prost::Message;
-        let mut room = Room::default();
+        let mut room = RecipientBudget::default();
         let long = |n: usize| format!("{n:064}@{}.example", ["x"; 90].join("."));
         let mut taken = Vec::new();
         let mut envelope = Envelope::new(ReversePath::Null);
@@ -284,7 +289,7 @@ mod tests {
             hold: None,
         };
         let mut admissions = Vec::new();
-        while room.take(
+        while room.try_reserve(
             &Mailbox::parse(&long(taken.len()), false).unwrap(),
             &admission(taken.len()),
             &dsn,
@@ -296,10 +301,16 @@ mod tests {
         assert!(taken.len() > 150, "{}", taken.len());
         let reason = "r".repeat(300);
         for admission in &mut admissions {
-            admission.hold = Some(room.fitting(&reason, taken.len()).into());
+            admission.hold = Some(room.truncate_hold_reason(&reason, taken.len()).into());
         }
         envelope.recipients = mailboxes(taken);
-        let facts = message(Ulid(1), &envelope, Needs::default(), &admissions, [0; 3]);
+        let facts = message(
+            Ulid(1),
+            &envelope,
+            RequiredExtensions::default(),
+            &admissions,
+            [0; 3],
+        );
         assert!(facts.encoded_len() <= FACTS_BYTES_MAX - FACTS_BYTES_FIXED + 100);
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct BlockLists {
 
 /// A list has the client.
 #[derive(Debug)]
-pub(crate) struct Listed {
+pub(crate) struct BlockListHit {
     /// See [`public_name`].
     pub name: String,
     action: BlockListAction,
@@ -41,33 +41,39 @@ impl BlockLists {
     }
 
     /// Asks all at once. A list that does not answer, or fails its controls, has nobody.
-    pub async fn ask(&self, lists: &[BlockListSettings], client: IpAddr) -> Vec<Listed> {
-        let answers = join_all(lists.iter().map(|list| self.ask_one(list, client))).await;
+    pub async fn lookup(&self, lists: &[BlockListSettings], client: IpAddr) -> Vec<BlockListHit> {
+        let answers = join_all(lists.iter().map(|list| self.lookup_one(list, client))).await;
         answers.into_iter().flatten().collect()
     }
 
-    async fn ask_one(&self, declared: &BlockListSettings, client: IpAddr) -> Option<Listed> {
+    async fn lookup_one(
+        &self,
+        declared: &BlockListSettings,
+        client: IpAddr,
+    ) -> Option<BlockListHit> {
         let zone = &*declared.zone;
         let list = public_name(zone);
-        let asked = BlockList::new(zone, &declared.answers);
-        let (word, found) = match asked.check(&self.resolver, client).await {
+        let block_list = BlockList::new(zone, &declared.answers);
+        let (word, found) = match block_list.check(&self.resolver, client).await {
             Listing::NotListed => ("not_listed", Ok(None)),
             Listing::Listed { answer, text } => ("listed", Ok(Some((answer, text)))),
-            Listing::Unknown(why) => ("unanswered", Err(why)),
-            Listing::Broken(why) => ("broken", Err(why)),
+            Listing::Unknown(reason) => ("unanswered", Err(reason)),
+            Listing::Broken(reason) => ("broken", Err(reason)),
         };
         metrics::counter!("postroad_block_list_lookups_total", "list" => list.to_owned(), "answer" => word)
             .increment(1);
         match &found {
-            Err(why) if self.outages.begins(zone) => {
-                let why = why.replace(zone, list);
-                tracing::warn!(list, %why, "the block list cannot be used, so it refuses and marks nobody");
+            Err(reason) if self.outages.record_failure(zone) => {
+                let reason = reason.replace(zone, list);
+                tracing::warn!(list, why = %reason, "the block list cannot be used, so it refuses and marks nobody");
             }
-            Ok(_) if self.outages.ends(zone) => tracing::info!(list, "the block list works again"),
+            Ok(_) if self.outages.record_success(zone) => {
+                tracing::info!(list, "the block list works again")
+            }
             _ => {}
         }
         let (answer, text) = found.ok()??;
-        Some(Listed {
+        Some(BlockListHit {
             name: list.to_owned(),
             action: declared.action,
             client,
@@ -77,20 +83,20 @@ impl BlockLists {
     }
 }
 
-impl Listed {
+impl BlockListHit {
     /// What the client hears at RCPT, if the list refuses.
     pub fn refusal(&self) -> Option<Refusal> {
         (self.action == BlockListAction::Reject).then(|| {
             let mut text = format!("{} is on the block list {}", self.client, self.name);
-            if let Some(said) = &self.text {
-                text = format!("{text}: {said}");
+            if let Some(explanation) = &self.text {
+                text = format!("{text}: {explanation}");
             }
-            Refusal::of(Reply::block_listed().with_text(text))
+            Refusal::from_reply(Reply::block_listed().with_text(text))
         })
     }
 
     /// The header field for mail that is taken all the same.
-    pub fn mark(&self) -> String {
+    pub fn header_field(&self) -> String {
         let (name, client, answer) = (&self.name, self.client, self.answer);
         format!("X-Postroad-Block-List: {name}; client={client}; answer={answer}\r\n")
     }

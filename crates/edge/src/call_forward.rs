@@ -27,13 +27,13 @@ mod connection;
 mod trust;
 
 use crate::lock;
-use answers::{Answer, Answers, Refused, Subject};
+use answers::{Answer, AnswerCache, CacheKey, Refused};
 use connection::Connection;
 
 /// Connections to the servers of one domain at once.
 const CONNECTIONS_MAX: usize = 4;
 /// How long a connection is kept for the next question.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Groups of servers that are remembered; above it those that nobody asks are forgotten.
 const SERVERS_MAX: usize = 1_000;
 
@@ -43,15 +43,15 @@ pub(crate) struct CallForward {
     /// For a whole question.
     time: Duration,
     tls: ClientCache,
-    answers: Mutex<Answers>,
+    answers: Mutex<AnswerCache>,
     /// Questions on their way: who has the same one waits for its answer.
-    asking: Mutex<HashMap<Subject, Arc<tokio::sync::Mutex<()>>>>,
-    servers: Mutex<HashMap<Arc<[Target]>, Arc<Servers>>>,
+    in_flight: Mutex<HashMap<CacheKey, Arc<tokio::sync::Mutex<()>>>>,
+    servers: Mutex<HashMap<Arc<[Target]>, Arc<ServerPool>>>,
 }
 
 /// Who asks.
 #[derive(Clone, Copy)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct CheckContext<'a> {
     /// What we call ourselves.
     pub hostname: &'a str,
     /// How much of people's addresses the log shows.
@@ -61,27 +61,27 @@ pub(crate) struct Asker<'a> {
 }
 
 /// The mail servers of a domain.
-struct Servers {
+struct ServerPool {
     /// They do not answer, and the log said so.
-    are_away: AtomicBool,
-    places: Semaphore,
-    kept: Mutex<Kept>,
+    is_down: AtomicBool,
+    permits: Semaphore,
+    idle: Mutex<IdleConnections>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct IdleConnections {
     connections: Vec<Connection>,
     /// A task closes them when their time is over.
-    is_watched: bool,
+    has_reaper: bool,
 }
 
-impl Kept {
+impl IdleConnections {
     /// Connections whose time is over, and whether there are others to be watched.
-    fn take_old(&mut self) -> (Vec<Connection>, bool) {
-        let is_old = |one: &mut Connection| one.used.elapsed() >= KEPT_FOR;
+    fn take_expired(&mut self) -> (Vec<Connection>, bool) {
+        let is_old = |one: &mut Connection| one.last_used.elapsed() >= IDLE_TIMEOUT;
         let old = self.connections.extract_if(.., is_old).collect();
-        self.is_watched = !self.connections.is_empty();
-        (old, self.is_watched)
+        self.has_reaper = !self.connections.is_empty();
+        (old, self.has_reaper)
     }
 }
 
@@ -92,7 +92,7 @@ impl CallForward {
             time,
             tls: ClientCache::new(tls),
             answers: Mutex::default(),
-            asking: Mutex::default(),
+            in_flight: Mutex::default(),
             servers: Mutex::default(),
         }
     }
@@ -101,28 +101,28 @@ impl CallForward {
     ///
     /// # Errors
     /// They do not.
-    pub async fn ask(
+    pub async fn verify_recipient(
         &self,
         targets: &Arc<[Target]>,
         recipient: &Mailbox,
-        asker: Asker<'_>,
+        context: CheckContext<'_>,
     ) -> Result<(), Refused> {
         // The server would have to offer SMTPUTF8 for others.
         if !recipient.is_ascii() {
             return Ok(());
         }
         let subject = (targets.clone(), Some(recipient.clone()));
-        let answer = match self.known(&subject) {
+        let answer = match self.cached(&subject) {
             Some(answer) => answer,
-            None => self.ask_once(&subject, recipient, asker).await,
+            None => self.query_deduplicated(&subject, recipient, context).await,
         };
         match answer {
             Answer::Refused(refused) => Err(refused),
-            Answer::Taken | Answer::Unanswered => Ok(()),
+            Answer::Accepted | Answer::Unanswered => Ok(()),
         }
     }
 
-    fn known(&self, subject: &Subject) -> Option<Answer> {
+    fn cached(&self, subject: &CacheKey) -> Option<Answer> {
         let (answers, now) = (lock(&self.answers), Instant::now());
         let servers = (subject.0.clone(), None);
         answers
@@ -130,57 +130,67 @@ impl CallForward {
             .or_else(|| answers.get(&servers, now))
     }
 
-    async fn ask_once(&self, subject: &Subject, recipient: &Mailbox, asker: Asker<'_>) -> Answer {
-        let turn = lock(&self.asking)
+    async fn query_deduplicated(
+        &self,
+        subject: &CacheKey,
+        recipient: &Mailbox,
+        context: CheckContext<'_>,
+    ) -> Answer {
+        let turn = lock(&self.in_flight)
             .entry(subject.clone())
             .or_default()
             .clone();
         let asks = turn.lock().await;
-        let answer = match self.known(subject) {
+        let answer = match self.cached(subject) {
             Some(answer) => answer,
-            None => self.ask_now(subject, recipient, asker).await,
+            None => self.query(subject, recipient, context).await,
         };
         drop(asks);
-        let mut asking = lock(&self.asking);
+        let mut in_flight = lock(&self.in_flight);
         // The map's and ours.
         if Arc::strong_count(&turn) == 2 {
-            asking.remove(subject);
+            in_flight.remove(subject);
         }
         answer
     }
 
-    async fn ask_now(&self, subject: &Subject, recipient: &Mailbox, asker: Asker<'_>) -> Answer {
+    async fn query(
+        &self,
+        subject: &CacheKey,
+        recipient: &Mailbox,
+        context: CheckContext<'_>,
+    ) -> Answer {
         let targets = &subject.0;
-        let asked = timeout(self.time, self.reply(targets, recipient, asker)).await;
-        let asked = asked.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.time)));
+        let result = timeout(self.time, self.reply(targets, recipient, context)).await;
+        let result = result.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.time)));
         let servers = self.servers(targets);
-        let was_away = servers.are_away.swap(asked.is_err(), Ordering::Relaxed);
+        let was_down = servers.is_down.swap(result.is_err(), Ordering::Relaxed);
         let named = || {
             let all: Vec<String> = targets.iter().map(Target::to_string).collect();
             all.join(", ")
         };
-        let (subject, answer) = match asked {
+        let (subject, answer) = match result {
             Ok((reply, server)) => {
-                if was_away {
+                if was_down {
                     tracing::info!(
                         targets = named(),
                         "mail servers say again which recipients they have"
                     );
                 }
-                let answer = Answer::of(&reply, &server);
+                let answer = Answer::from_reply(&reply, &server);
                 if answer == Answer::Unanswered {
                     let (to, reply) = (recipient.to_string(), reply.to_string());
-                    let (to, reply) = (asker.detail.of(&to), asker.detail.of(&reply));
+                    let (to, reply) = (context.detail.redact(&to), context.detail.redact(&reply));
                     tracing::info!(%to, server, %reply, "the target did not confirm or refuse the recipient; accepting it");
                 }
                 (subject.clone(), answer)
             }
-            Err(why) => {
-                if !was_away {
-                    let why = asker.detail.of(&why);
+            Err(reason) => {
+                if !was_down {
+                    let reason = context.detail.redact(&reason);
                     tracing::warn!(
                         targets = named(),
-                        %why,
+                        why = %reason,
                         "mail servers do not say which recipients they have: mail to all is taken until they do"
                     );
                 }
@@ -188,7 +198,7 @@ impl CallForward {
             }
         };
         let word = match answer {
-            Answer::Taken => "taken",
+            Answer::Accepted => "taken",
             Answer::Refused(_) => "refused",
             Answer::Unanswered => "unanswered",
         };
@@ -202,101 +212,106 @@ impl CallForward {
         &self,
         targets: &Arc<[Target]>,
         recipient: &Mailbox,
-        asker: Asker<'_>,
+        context: CheckContext<'_>,
     ) -> Result<(Reply, String), String> {
         let servers = self.servers(targets);
-        let _place = servers.places.acquire().await.map_err(|e| e.to_string())?;
-        let kept = lock(&servers.kept).connections.pop();
-        let kept = kept.filter(|connection| connection.has_current_trust(asker.catalog));
-        let mut asked = None;
-        if let Some(mut connection) = kept {
+        let _place = servers.permits.acquire().await.map_err(|e| e.to_string())?;
+        let idle = lock(&servers.idle).connections.pop();
+        let idle = idle.filter(|connection| connection.has_current_trust(context.catalog));
+        let mut result = None;
+        if let Some(mut connection) = idle {
             // The server may have closed it since.
-            let reply = connection.ask(recipient).await.ok();
-            asked = reply.map(|reply| (connection, reply));
+            let reply = connection.check_recipient(recipient).await.ok();
+            result = reply.map(|reply| (connection, reply));
         }
-        let (connection, reply) = match asked {
-            Some(asked) => asked,
+        let (connection, reply) = match result {
+            Some(result) => result,
             None => {
-                let mut connection = self.open(targets, asker).await?;
-                let reply = connection.ask(recipient).await;
-                let reply = reply.map_err(|why| format!("{}: {why}", connection.server))?;
+                let mut connection = self.open(targets, context).await?;
+                let reply = connection.check_recipient(recipient).await;
+                let reply = reply.map_err(|reason| format!("{}: {reason}", connection.server))?;
                 (connection, reply)
             }
         };
         let server = connection.server.clone();
-        tokio::spawn(servers.clone().keep(connection));
+        tokio::spawn(servers.clone().release(connection));
         Ok((reply, server))
     }
 
     /// To the first target that can be reached.
-    async fn open(&self, targets: &[Target], asker: Asker<'_>) -> Result<Connection, String> {
-        let mut why = String::from("no target is declared");
+    async fn open(
+        &self,
+        targets: &[Target],
+        context: CheckContext<'_>,
+    ) -> Result<Connection, String> {
+        let mut reason = String::from("no target is declared");
         for target in targets {
-            let bundles = match trust::bundles(target, asker.catalog) {
+            let bundles = match trust::bundles(target, context.catalog) {
                 Ok(bundles) => bundles,
                 Err(missing) => {
-                    why = format!("{target}: {missing}");
+                    reason = format!("{target}: {missing}");
                     continue;
                 }
             };
             let found = match &target.host {
                 Host::Ip(ip) => Ok(vec![*ip]),
-                Host::Name(name) => self.resolver.declared(name).await,
+                Host::Name(name) => self.resolver.resolve_configured_host(name).await,
             };
             let addresses = match found {
                 Ok(addresses) => addresses,
                 Err(text) => {
-                    why = format!("{target}: {text}");
+                    reason = format!("{target}: {text}");
                     continue;
                 }
             };
             for ip in addresses {
-                if let Err(forbidden) = asker.catalog.check_next_hop(ip) {
-                    why = format!("{target}: {forbidden}");
+                if let Err(forbidden) = context.catalog.check_next_hop(ip) {
+                    reason = format!("{target}: {forbidden}");
                     continue;
                 }
                 let address = SocketAddr::new(ip, target.port);
-                match Connection::open(target, address, asker.hostname, &self.tls, &bundles).await {
+                match Connection::open(target, address, context.hostname, &self.tls, &bundles).await
+                {
                     Ok(connection) => return Ok(connection),
-                    Err(text) => why = format!("{target}: {text}"),
+                    Err(text) => reason = format!("{target}: {text}"),
                 }
             }
         }
-        Err(why)
+        Err(reason)
     }
 
-    fn servers(&self, targets: &Arc<[Target]>) -> Arc<Servers> {
+    fn servers(&self, targets: &Arc<[Target]>) -> Arc<ServerPool> {
         let mut all = lock(&self.servers);
         if all.len() >= SERVERS_MAX {
             all.retain(|_, servers| Arc::strong_count(servers) > 1);
         }
         let new = || {
-            Arc::new(Servers {
-                are_away: AtomicBool::new(false),
-                places: Semaphore::new(CONNECTIONS_MAX),
-                kept: Mutex::default(),
+            Arc::new(ServerPool {
+                is_down: AtomicBool::new(false),
+                permits: Semaphore::new(CONNECTIONS_MAX),
+                idle: Mutex::default(),
             })
         };
         all.entry(targets.clone()).or_insert_with(new).clone()
     }
 }
 
-impl Servers {
+impl ServerPool {
     /// Keeps a connection for the next question, and closes those that no question came for.
-    async fn keep(self: Arc<Servers>, mut connection: Connection) {
-        if !matches!(timeout(KEPT_FOR, connection.reset()).await, Ok(Ok(()))) {
+    async fn release(self: Arc<ServerPool>, mut connection: Connection) {
+        if !matches!(timeout(IDLE_TIMEOUT, connection.reset()).await, Ok(Ok(()))) {
             return;
         }
         {
-            let mut kept = lock(&self.kept);
-            kept.connections.push(connection);
-            if std::mem::replace(&mut kept.is_watched, true) {
+            let mut idle = lock(&self.idle);
+            idle.connections.push(connection);
+            if std::mem::replace(&mut idle.has_reaper, true) {
                 return;
             }
         }
         loop {
-            tokio::time::sleep(KEPT_FOR).await;
-            let (old, goes_on) = lock(&self.kept).take_old();
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            let (old, goes_on) = lock(&self.idle).take_expired();
             for connection in old {
                 connection.quit().await;
             }

@@ -25,7 +25,7 @@ use rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
 
 use self::files::{Stamps, stamps};
-use self::pair::{Flaw, Pair};
+use self::pair::{CertificatePair, Flaw};
 
 mod files;
 mod pair;
@@ -37,7 +37,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// Pairs of one directory: more than the Secrets of a listener may be (16), few enough to look at each second.
 pub const PAIRS_MAX: usize = 256;
 /// Name of the pair that lies in the directory itself.
-const ITSELF: &str = ".";
+const TOP_LEVEL_NAME: &str = ".";
 
 /// The certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -53,12 +53,12 @@ pub enum CertificateError {
         source: std::io::Error,
     },
     /// There is no pair that can be used.
-    #[error("no certificate of {dir} can be used: {why}")]
+    #[error("no certificate of {dir} can be used: {reason}")]
     None {
         /// Which.
         dir: PathBuf,
         /// Each pair's fault, and what to do.
-        why: String,
+        reason: String,
     },
     /// A self-signed one cannot be made.
     #[error("cannot make a self-signed certificate: {0}")]
@@ -86,22 +86,22 @@ pub struct Certificates {
     generated_rsa: OnceLock<Option<Arc<CertifiedKey>>>,
     /// What the files looked like when they were read first.
     loaded: Stamps,
-    now: RwLock<Arc<Set>>,
+    current: RwLock<Arc<CertificateSet>>,
 }
 
 /// What one look at the directory gave.
 #[derive(Debug, Default)]
-struct Set {
-    pairs: BTreeMap<String, Arc<Pair>>,
-    default: Option<Arc<Pair>>,
+struct CertificateSet {
+    pairs: BTreeMap<String, Arc<CertificatePair>>,
+    default: Option<Arc<CertificatePair>>,
     /// The same pairs as names are looked for in them: those that are valid now before the others, and the default before its equals.
-    order: Vec<Arc<Pair>>,
+    order: Vec<Arc<CertificatePair>>,
     /// What clients may refuse, by pair.
     flaws: BTreeMap<String, Flaw>,
     /// Directories of pairs that the system did not let us read: it may have been short of something, and no file shows when that is over.
-    unread: Vec<PathBuf>,
+    unreadable_dirs: Vec<PathBuf>,
     /// When the next of the certificates that were read begins or ends, seconds since the Unix epoch: all of this may be otherwise then.
-    until: Option<i64>,
+    next_change: Option<i64>,
 }
 
 /// What a look found wrong, by pair.
@@ -111,18 +111,18 @@ impl Certificates {
     /// Reads `dir`; `default` names the pair for clients that ask for no known name. Pairs that cannot be used are logged,
     /// as long as there is one that can.
     pub fn load(dir: &Path, default: Option<&str>) -> Result<Certificates, CertificateError> {
-        let (certificates, faults) = Certificates::first(dir, default)?;
-        if !certificates.any() {
-            let mut why = faults.values().cloned().collect::<Vec<_>>().join("; ");
-            if why.is_empty() {
-                why = "it holds no tls.crt with a tls.key, and no directory that does".into();
+        let (certificates, faults) = Certificates::initial_load(dir, default)?;
+        if !certificates.has_usable() {
+            let mut reason = faults.values().cloned().collect::<Vec<_>>().join("; ");
+            if reason.is_empty() {
+                reason = "it holds no tls.crt with a tls.key, and no directory that does".into();
             }
             return Err(CertificateError::None {
                 dir: dir.into(),
-                why,
+                reason,
             });
         }
-        certificates.complain(&faults);
+        certificates.report_faults(&faults);
         Ok(certificates)
     }
 
@@ -131,20 +131,20 @@ impl Certificates {
         dir: &Path,
         default: Option<&str>,
     ) -> Result<Certificates, CertificateError> {
-        let (certificates, faults) = Certificates::first(dir, default)?;
-        certificates.complain(&faults);
-        if !certificates.any() {
+        let (certificates, faults) = Certificates::initial_load(dir, default)?;
+        certificates.report_faults(&faults);
+        if !certificates.has_usable() {
             tracing::error!(dir = %dir.display(), "no certificate can be used: no TLS is offered until one can");
         }
         Ok(certificates)
     }
 
     /// One can be used.
-    pub fn any(&self) -> bool {
+    pub fn has_usable(&self) -> bool {
         self.set().default.is_some()
     }
 
-    fn first(
+    fn initial_load(
         dir: &Path,
         default: Option<&str>,
     ) -> Result<(Certificates, Faults), CertificateError> {
@@ -158,10 +158,11 @@ impl Certificates {
             is_self_signed: false,
             generated_rsa: OnceLock::new(),
             loaded: found,
-            now: RwLock::default(),
+            current: RwLock::default(),
         };
-        let (set, faults) = certificates.read(&certificates.loaded, &Set::default(), unix_now());
-        certificates.take(set);
+        let (set, faults) =
+            certificates.read(&certificates.loaded, &CertificateSet::default(), unix_now());
+        certificates.install(set);
         Ok((certificates, faults))
     }
 
@@ -172,7 +173,7 @@ impl Certificates {
         }
         let mut seen = Some(self.loaded.clone());
         // Found bad at the last look: said only if it still is at the next one, for a pair is two files.
-        let mut doubtful = false;
+        let mut recheck = false;
         while stop
             .run_until_cancelled(tokio::time::sleep(POLL))
             .await
@@ -180,15 +181,15 @@ impl Certificates {
         {
             let certificates = self.clone();
             let before = seen.take();
-            let look = move || certificates.look(before, doubtful, unix_now());
+            let look = move || certificates.poll(before, recheck, unix_now());
             let look = tokio::task::spawn_blocking(look);
             // The task panics only by a defect; the next look begins afresh.
-            (seen, doubtful) = look.await.unwrap_or((None, false));
+            (seen, recheck) = look.await.unwrap_or((None, false));
         }
     }
 
     /// One look: takes what is new and can be used. Gives the stamps, and whether to look again although they stay.
-    fn look(&self, before: Option<Stamps>, doubtful: bool, now: i64) -> (Option<Stamps>, bool) {
+    fn poll(&self, before: Option<Stamps>, recheck: bool, now: i64) -> (Option<Stamps>, bool) {
         let found = match stamps(&self.dir) {
             Ok(found) => found,
             Err(error) => {
@@ -200,33 +201,36 @@ impl Certificates {
         };
         let former = self.set();
         let same = before.as_ref() == Some(&found);
-        let readable = |dir: &PathBuf| Pair::read(dir).map_or_else(|fault| !fault.unread, |_| true);
-        let again = doubtful || former.unread.iter().any(readable);
-        if same && !again && former.until.is_none_or(|until| now <= until) {
+        let readable = |dir: &PathBuf| {
+            CertificatePair::read(dir).map_or_else(|fault| !fault.is_io_error, |_| true)
+        };
+        let again = recheck || former.unreadable_dirs.iter().any(readable);
+        if same && !again && former.next_change.is_none_or(|until| now <= until) {
             return (Some(found), false);
         }
         let (set, faults) = self.read(&found, &former, now);
-        self.take(set);
-        let doubtful = !same && !faults.is_empty();
-        if !doubtful {
-            self.complain(&faults);
+        self.install(set);
+        let recheck = !same && !faults.is_empty();
+        if !recheck {
+            self.report_faults(&faults);
         }
-        (Some(found), doubtful)
+        (Some(found), recheck)
     }
 
     /// Reads all pairs; where one cannot be used, `former`'s of that name stays, and also where it would take the place of a better one.
-    fn read(&self, found: &Stamps, former: &Set, now: i64) -> (Set, Faults) {
-        let mut set = Set::default();
+    fn read(&self, found: &Stamps, former: &CertificateSet, now: i64) -> (CertificateSet, Faults) {
+        let mut set = CertificateSet::default();
         let mut faults = Faults::new();
         let mut times = Vec::new();
         for name in found.names() {
             let dir = match name {
-                ITSELF => self.dir.clone(),
+                TOP_LEVEL_NAME => self.dir.clone(),
                 name => self.dir.join(name),
             };
             let previous = former.pairs.get(name);
-            let read = Pair::read(&dir).map_err(|fault| {
-                set.unread.extend(fault.unread.then(|| dir.clone()));
+            let read = CertificatePair::read(&dir).map_err(|fault| {
+                set.unreadable_dirs
+                    .extend(fault.is_io_error.then(|| dir.clone()));
                 fault.text
             });
             let read = read.and_then(|pair| {
@@ -262,10 +266,17 @@ impl Certificates {
         }
         if set.pairs.is_empty() && !former.pairs.is_empty() {
             // Whoever removed them all did not mean to stop TLS: mail servers would send in clear from now on.
-            faults.insert(ITSELF.into(), format!("{} is empty", self.dir.display()));
+            faults.insert(
+                TOP_LEVEL_NAME.into(),
+                format!("{} is empty", self.dir.display()),
+            );
             set.pairs = former.pairs.clone();
         }
-        set.arrange(self.default.as_deref().unwrap_or(ITSELF), times, now);
+        set.rebuild_index(
+            self.default.as_deref().unwrap_or(TOP_LEVEL_NAME),
+            times,
+            now,
+        );
         if let Some(name) = &self.default
             && !set.pairs.contains_key(name)
         {
@@ -275,14 +286,14 @@ impl Certificates {
         (set, faults)
     }
 
-    fn complain(&self, faults: &Faults) {
+    fn report_faults(&self, faults: &Faults) {
         for (name, fault) in faults {
             tracing::error!(dir = %self.dir.display(), name, fault, "a certificate cannot be used; keeping the previous one of its name, if there is one");
         }
         metrics::gauge!("postroad_certificates_unusable").set(faults.len() as f64);
     }
 
-    fn take(&self, set: Set) {
+    fn install(&self, set: CertificateSet) {
         let former = self.set();
         for name in former
             .pairs
@@ -294,7 +305,11 @@ impl Certificates {
         }
         for (name, pair) in &set.pairs {
             expiry(name).set(pair.not_after as f64);
-            if former.pairs.get(name).is_none_or(|old| !old.same(pair)) {
+            if former
+                .pairs
+                .get(name)
+                .is_none_or(|old| !old.has_same_chain(pair))
+            {
                 tracing::info!(dir = %self.dir.display(), name, names = ?pair.names, not_after = pair.not_after, "certificate in use");
             }
         }
@@ -305,7 +320,7 @@ impl Certificates {
             }
         }
         metrics::gauge!("postroad_certificates_flawed").set(set.flaws.len() as f64);
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(set);
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(set);
     }
 
     /// The certificate for a client that asks for `name` and can verify these signatures.
@@ -328,8 +343,8 @@ impl Certificates {
         Some(alternative.as_ref().unwrap_or(&pair.key).clone())
     }
 
-    fn set(&self) -> Arc<Set> {
-        self.now
+    fn set(&self) -> Arc<CertificateSet> {
+        self.current
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
@@ -345,13 +360,16 @@ fn unix_now() -> i64 {
     since.map_or(0, |since| since.as_secs() as i64)
 }
 
-impl Set {
+impl CertificateSet {
     /// Everything that follows from the pairs at a time. `times`: when certificates that were read begin and end.
-    fn arrange(&mut self, default: &str, mut times: Vec<i64>, now: i64) {
-        let rank = |pair: &Arc<Pair>| !pair.is_valid(now);
+    fn rebuild_index(&mut self, default: &str, mut times: Vec<i64>, now: i64) {
+        let rank = |pair: &Arc<CertificatePair>| !pair.is_valid(now);
         self.order = self.pairs.values().cloned().collect();
         self.order.sort_by_key(rank);
-        let wanted = self.pairs.get(default).or_else(|| self.pairs.get(ITSELF));
+        let wanted = self
+            .pairs
+            .get(default)
+            .or_else(|| self.pairs.get(TOP_LEVEL_NAME));
         self.default = wanted.or_else(|| self.order.first()).cloned();
         if let Some(default) = &self.default {
             self.order
@@ -366,13 +384,13 @@ impl Set {
                 .values()
                 .flat_map(|pair| [pair.not_before, pair.not_after]),
         );
-        self.until = times.into_iter().filter(|time| *time >= now).min();
+        self.next_change = times.into_iter().filter(|time| *time >= now).min();
     }
 
     /// The pair for a name: one that has it, then one with a wildcard for it (RFC 6125 section 6.4.3), then the default.
-    fn choose(&self, name: Option<&str>) -> Option<&Arc<Pair>> {
+    fn choose(&self, name: Option<&str>) -> Option<&Arc<CertificatePair>> {
         let wanted = name.map(str::to_ascii_lowercase);
-        let of = |name: &str| self.order.iter().find(|pair| pair.has(name));
+        let of = |name: &str| self.order.iter().find(|pair| pair.has_name(name));
         let found = wanted.and_then(|name| {
             let wild = || of(&format!("*.{}", name.split_once('.')?.1));
             of(&name).or_else(wild)

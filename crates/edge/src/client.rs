@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::proxy::{Header, Malformed, Parser};
 
 /// Octets of a connection that are looked at in one call. Most headers are smaller.
-const LOOK_OCTETS: usize = 512;
+const PEEK_BYTES: usize = 512;
 
 /// Where clients' addresses come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub(crate) enum Origin {
 
 /// Who calls, and where.
 #[derive(Clone, Debug)]
-pub(crate) struct Who {
+pub(crate) struct PeerInfo {
     pub client: SocketAddr,
     pub origin: Origin,
     /// The address that it came to.
@@ -52,7 +52,7 @@ pub(crate) struct Who {
     pub port: u16,
 }
 
-impl Who {
+impl PeerInfo {
     /// The address, if it is the client's own: what networks and bounds for each source are held against.
     pub fn own_address(&self, source: AddressSource) -> Option<IpAddr> {
         let AddressSource::Stated(stated) = source else {
@@ -98,8 +98,8 @@ impl Who {
             && catalog.outbound_for(self.client.ip(), sender).is_some();
         match permitted {
             true => {
-                let why = "networks permit nobody until EdgePool.spec.clientAddress is stated";
-                Refusal::new(reply, why)
+                let reason = "networks permit nobody until EdgePool.spec.clientAddress is stated";
+                Refusal::new(reply, reason)
             }
             false => refusal,
         }
@@ -108,7 +108,7 @@ impl Who {
 
 /// Why a trusted proxy's connection ends before its first session.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NoHeader {
+pub(crate) enum ProxyHeaderError {
     /// It closed without a word, as balancers do that look whether a port is open.
     #[error("it closed the connection at once")]
     Probe,
@@ -123,52 +123,55 @@ pub(crate) enum NoHeader {
 /// Reads a header, and nothing of what follows it.
 pub(crate) async fn read_header(
     socket: &mut TcpStream,
-    patience: Duration,
-) -> Result<Header, NoHeader> {
+    time_limit: Duration,
+) -> Result<Header, ProxyHeaderError> {
     let mut began = false;
     let header = async {
-        let (mut parser, mut octets) = (Parser::default(), [0; LOOK_OCTETS]);
+        let (mut parser, mut buf) = (Parser::default(), [0; PEEK_BYTES]);
         loop {
             // An error is a reset: nobody is there any more either.
-            let seen = socket.peek(&mut octets).await.unwrap_or_default();
-            if seen == 0 {
+            let peeked = socket.peek(&mut buf).await.unwrap_or_default();
+            if peeked == 0 {
                 return Err(if began {
-                    NoHeader::Cut
+                    ProxyHeaderError::Cut
                 } else {
-                    NoHeader::Probe
+                    ProxyHeaderError::Probe
                 });
             }
             began = true;
-            let (taken, header) = match parser.feed(&octets[..seen]) {
+            let (taken, header) = match parser.feed(&buf[..peeked]) {
                 Ok(fed) => fed,
                 Err(malformed) => {
                     // What is left unread would turn our reply into a reset.
-                    let _ = socket.try_read(&mut octets);
+                    let _ = socket.try_read(&mut buf);
                     return Err(malformed.into());
                 }
             };
-            let read = socket.read_exact(&mut octets[..taken]).await;
-            read.map_err(|_| NoHeader::Cut)?;
+            let read = socket.read_exact(&mut buf[..taken]).await;
+            read.map_err(|_| ProxyHeaderError::Cut)?;
             if let Some(header) = header {
                 return Ok(header);
             }
         }
     };
-    timeout(patience, header)
+    timeout(time_limit, header)
         .await
-        .unwrap_or(Err(NoHeader::Late(patience)))
+        .unwrap_or(Err(ProxyHeaderError::Late(time_limit)))
 }
 
 /// The first octets of a client that begins with a TLS handshake, without taking them; none when it left.
-pub(crate) async fn first_octets(socket: &TcpStream, patience: Duration) -> io::Result<Vec<u8>> {
-    let mut octets = vec![0; 16];
-    let seen = timeout(patience, socket.peek(&mut octets)).await;
-    let seen = seen.map_err(|_| {
-        let text = format!("no TLS handshake within {patience:?}");
+pub(crate) async fn peek_first_bytes(
+    socket: &TcpStream,
+    time_limit: Duration,
+) -> io::Result<Vec<u8>> {
+    let mut buf = vec![0; 16];
+    let peeked = timeout(time_limit, socket.peek(&mut buf)).await;
+    let peeked = peeked.map_err(|_| {
+        let text = format!("no TLS handshake within {time_limit:?}");
         io::Error::new(io::ErrorKind::TimedOut, text)
     })??;
-    octets.truncate(seen);
-    Ok(octets)
+    buf.truncate(peeked);
+    Ok(buf)
 }
 
 #[cfg(test)]
@@ -180,7 +183,7 @@ mod tests {
     const UNKNOWN: AddressSource = AddressSource::Stated(ClientAddress::Unknown);
 
     #[test]
-    fn networks_and_bounds_hold_for_clients_own_addresses_only() {
+    fn network_rules_and_limits_use_only_client_addresses() {
         for (source, origin, own, counted) in [
             (CONNECTION, Origin::Connection, true, true),
             (CONNECTION, Origin::Header, true, true),
@@ -200,15 +203,15 @@ mod tests {
                 false,
             ),
         ] {
-            let who = Who {
+            let peer = PeerInfo {
                 client: "10.1.2.3:1025".parse().unwrap(),
                 origin,
                 listener: "".into(),
                 port: 25,
             };
             let case = format!("{source:?} {origin:?}");
-            assert_eq!(who.own_address(source).is_some(), own, "{case}");
-            assert_eq!(who.counted_address(source).is_some(), counted, "{case}");
+            assert_eq!(peer.own_address(source).is_some(), own, "{case}");
+            assert_eq!(peer.counted_address(source).is_some(), counted, "{case}");
         }
     }
 }

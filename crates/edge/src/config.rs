@@ -23,7 +23,7 @@ pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client waits at RCPT until the domain's own mail servers said whether they have the recipient: long enough for a server that
 /// is busy, and short beside the patience of clients.
-pub const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+pub const CALL_FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client waits at the final dot for name servers that verification needs; what is open then is `temperror`. It allows for a
 /// query that is lost and sent again, and most lookups began at RCPT.
@@ -31,7 +31,7 @@ pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// STARTTLS (RFC 3207) on the listeners that begin in clear.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum StartTlsUse {
+pub enum StartTlsPolicy {
     /// Offered while there is a certificate.
     #[default]
     WithCertificates,
@@ -57,7 +57,7 @@ pub struct Config {
     /// would refuse the certificate.
     pub certificates: Option<Arc<Certificates>>,
     /// What becomes of STARTTLS on `listen`.
-    pub starttls: StartTlsUse,
+    pub starttls: StartTlsPolicy,
     /// Whether clients log in where no EdgePool says it of the port.
     pub auth: AuthUse,
     /// Accepts every user name and password, also without TLS. Such a login grants nothing: the
@@ -70,23 +70,23 @@ pub struct Config {
     /// Proxies that speak the PROXY protocol; `None`: those of the EdgePool.
     pub proxies: Option<ProxyNetworks>,
     /// How long a proxy may take for its header, [`PROXY_HEADER_TIMEOUT`] unless a test says otherwise.
-    pub proxy_header: Duration,
+    pub proxy_header_timeout: Duration,
     /// How much of people's addresses the log shows; `None`: as the RelayCluster says.
     pub log_addresses: Option<mail::AddressDetail>,
     /// How long a TLS handshake may take, [`HANDSHAKE_TIMEOUT`] unless a test says otherwise.
-    pub handshake: Duration,
+    pub handshake_timeout: Duration,
     /// Bounds that hold until an EdgePool is declared.
     pub settings: EdgeSettings,
     /// Octets of message content at once, [`BODY_BYTES_MAX`] unless a test says otherwise.
     pub body_bytes: usize,
     /// Finds mail servers that are asked for recipients, and answers for verification and block lists.
     pub resolver: dns::Resolver,
-    /// How long such a question may take, [`ASK_TIMEOUT`] unless a test says otherwise.
-    pub ask: Duration,
+    /// How long such a question may take, [`CALL_FORWARD_TIMEOUT`] unless a test says otherwise.
+    pub call_forward_timeout: Duration,
     /// A file of CAs and server certificates that recipient checks trust beside the usual roots.
     pub tls_ca: Option<PathBuf>,
     /// How long verification may take, [`VERIFY_TIMEOUT`] unless a test says otherwise.
-    pub verify: Duration,
+    pub verify_timeout: Duration,
     /// After this much time without a full chunk, what was gathered of a message is sent to the queue.
     pub chunk_after: Duration,
 }
@@ -100,21 +100,21 @@ impl Config {
             listen,
             listen_tls: Vec::new(),
             certificates: None,
-            starttls: StartTlsUse::WithCertificates,
+            starttls: StartTlsPolicy::WithCertificates,
             auth: AuthUse::Off,
             any_login: false,
             is_pod: false,
             client_address: None,
             proxies: None,
-            proxy_header: PROXY_HEADER_TIMEOUT,
+            proxy_header_timeout: PROXY_HEADER_TIMEOUT,
             log_addresses: None,
-            handshake: HANDSHAKE_TIMEOUT,
+            handshake_timeout: HANDSHAKE_TIMEOUT,
             settings: EdgeSettings::default(),
             body_bytes: BODY_BYTES_MAX,
             resolver: dns::Resolver::system(),
-            ask: ASK_TIMEOUT,
+            call_forward_timeout: CALL_FORWARD_TIMEOUT,
             tls_ca: None,
-            verify: VERIFY_TIMEOUT,
+            verify_timeout: VERIFY_TIMEOUT,
             chunk_after: Duration::from_secs(120),
         }
     }

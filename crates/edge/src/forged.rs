@@ -12,8 +12,8 @@ const RESULTS: &[u8] = b"authentication-results";
 /// readers would agree on, one is put in.
 pub(crate) fn end_of_header(content: &mut Vec<u8>, searched: usize) -> Option<usize> {
     // Such a line would continue the field that we put before it (RFC 5322 section 2.2.3).
-    if continues(content) {
-        return Some(end_at(content, 0));
+    if is_continuation_line(content) {
+        return Some(insert_empty_line(content, 0));
     }
     if content.starts_with(b"\r\n") {
         return Some(2);
@@ -28,16 +28,16 @@ pub(crate) fn end_of_header(content: &mut Vec<u8>, searched: usize) -> Option<us
     // So many octets of fields are refused, so a text has begun without an empty line.
     let lines = memrchr(b'\n', content).map_or(0, |at| at + 1);
     let fields = summary(&content[..lines]).size;
-    Some(end_at(content, fields))
+    Some(insert_empty_line(content, fields))
 }
 
-fn end_at(content: &mut Vec<u8>, at: usize) -> usize {
+fn insert_empty_line(content: &mut Vec<u8>, at: usize) -> usize {
     content.splice(at..at, *b"\r\n");
     at + 2
 }
 
 /// Whether `text` begins with a line that continues a field.
-pub(crate) fn continues(text: &[u8]) -> bool {
+pub(crate) fn is_continuation_line(text: &[u8]) -> bool {
     matches!(text.first(), Some(b' ' | b'\t'))
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn without_forged(block: &[u8], id: &str) -> Option<(Vec<u8>, u64)> {
 /// A line with those that continue it.
 fn first_field(text: &[u8]) -> &[u8] {
     let mut end = 0;
-    while end == 0 || continues(&text[end..]) {
+    while end == 0 || is_continuation_line(&text[end..]) {
         match memchr(b'\n', &text[end..]) {
             Some(length) => end += length + 1,
             None => return text,
@@ -74,7 +74,8 @@ fn first_field(text: &[u8]) -> &[u8] {
 
 fn is_forged(field: &[u8], id: &str) -> bool {
     field_name(field).is_some_and(|name| name.eq_ignore_ascii_case(RESULTS))
-        && memchr(b':', field).is_some_and(|colon| verify::carries_id(&field[colon + 1..], id))
+        && memchr(b':', field)
+            .is_some_and(|colon| verify::claims_authserv_id(&field[colon + 1..], id))
 }
 
 /// What a block says that was changed after the session had read it.
@@ -91,17 +92,17 @@ mod tests {
 
     /// The block, when the content comes in pieces of so many octets.
     fn block(content: &str, piece: usize) -> Option<String> {
-        let mut came = Vec::new();
+        let mut received = Vec::new();
         content.as_bytes().chunks(piece).find_map(|piece| {
-            let searched = came.len();
-            came.extend_from_slice(piece);
-            let end = end_of_header(&mut came, searched)?;
-            String::from_utf8(came[..end].to_vec()).ok()
+            let searched = received.len();
+            received.extend_from_slice(piece);
+            let end = end_of_header(&mut received, searched)?;
+            String::from_utf8(received[..end].to_vec()).ok()
         })
     }
 
     #[test]
-    fn the_block_ends_at_the_same_place_whatever_the_packets() {
+    fn header_end_is_independent_of_packet_boundaries() {
         for (content, expected) in [
             ("A: b\r\n\r\ntext\r\n\r\n", Some("A: b\r\n\r\n")),
             ("\r\nA: b\r\n\r\n", Some("\r\n")),

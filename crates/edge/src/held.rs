@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::append_core::CHUNK_BYTES_MAX;
-use crate::memory::{GRAIN, Memory, Share};
+use crate::memory::{ALLOCATION_UNIT, MemoryBudget, MemoryReservation};
 
 /// Bytes of an unfinished header block that a session keeps without counting them, like its read buffer. Most blocks have under 10 KiB.
 pub(crate) const HEADER_BYTES_FREE: usize = 16 << 10;
@@ -27,8 +27,8 @@ const GROWTH_BYTES_MIN: usize = CHUNK_BYTES_MAX;
 
 /// The part of a node's memory that may be held.
 #[derive(Clone, Debug)]
-pub(crate) struct Holdable {
-    memory: Memory,
+pub(crate) struct BufferBudget {
+    memory: MemoryBudget,
     /// In grains.
     free: Arc<Semaphore>,
     /// One permit: the right to go on without being counted.
@@ -37,69 +37,69 @@ pub(crate) struct Holdable {
 
 /// One message's content. Its memory is given back when this is dropped, also if the content was taken out.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct BufferedContent {
     pub content: Vec<u8>,
-    of: Holdable,
-    cover: Cover,
+    budget: BufferBudget,
+    reservation: Reservation,
     /// Bytes that were last asked for. They may be kept outside of `content`.
-    covered: usize,
+    reserved_bytes: usize,
     /// When its growth was last looked at, and its octets then.
-    looked: (Instant, usize),
+    last_check: (Instant, usize),
 }
 
 #[derive(Debug)]
-enum Cover {
-    Counted(Option<OwnedSemaphorePermit>, Share),
+enum Reservation {
+    Counted(Option<OwnedSemaphorePermit>, MemoryReservation),
     Overdraft { _right: OwnedSemaphorePermit },
 }
 
-impl Holdable {
+impl BufferBudget {
     /// Of a memory that nobody uses yet.
-    pub fn new(memory: &Memory) -> Holdable {
-        Holdable {
+    pub fn new(memory: &MemoryBudget) -> BufferBudget {
+        BufferBudget {
             memory: memory.clone(),
-            free: Arc::new(Semaphore::new(memory.free_grains() / 2)),
+            free: Arc::new(Semaphore::new(memory.free_units() / 2)),
             overdraft: Arc::new(Semaphore::new(1)),
         }
     }
 
     /// Nothing yet.
-    pub fn hold(&self) -> Held {
-        Held {
+    pub fn hold(&self) -> BufferedContent {
+        BufferedContent {
             content: Vec::new(),
-            of: self.clone(),
-            cover: Cover::Counted(None, self.memory.share()),
-            covered: 0,
-            looked: (Instant::now(), 0),
+            budget: self.clone(),
+            reservation: Reservation::Counted(None, self.memory.share()),
+            reserved_bytes: 0,
+            last_check: (Instant::now(), 0),
         }
     }
 }
 
-impl Held {
+impl BufferedContent {
     /// Counts so many octets as held, and waits for memory if it must; false: none came in time.
-    pub async fn cover(&mut self, octets: usize) -> bool {
-        self.covered = octets;
-        let Cover::Counted(permits, share) = &mut self.cover else {
+    pub async fn reserve(&mut self, size: usize) -> bool {
+        self.reserved_bytes = size;
+        let Reservation::Counted(permits, share) = &mut self.reservation else {
             return true;
         };
         let has = permits.as_ref().map_or(0, |has| has.num_permits());
-        let missing = octets.div_ceil(GRAIN).saturating_sub(has) as u32;
+        let missing = size.div_ceil(ALLOCATION_UNIT).saturating_sub(has) as u32;
         if missing == 0 {
             return true;
         }
-        let more = match self.of.free.clone().try_acquire_many_owned(missing) {
+        let more = match self.budget.free.clone().try_acquire_many_owned(missing) {
             Ok(more) => more,
             Err(_) => {
-                let came = Box::pin(self.of.wait(missing)).await;
+                let outcome = Box::pin(self.budget.wait(missing)).await;
                 // The wait was not the client's fault.
-                self.looked = (Instant::now(), octets);
-                match came {
-                    Came::Memory(more) => more,
-                    Came::Overdraft(_right) => {
-                        self.cover = Cover::Overdraft { _right };
+                self.last_check = (Instant::now(), size);
+                match outcome {
+                    WaitOutcome::Memory(more) => more,
+                    WaitOutcome::Overdraft(_right) => {
+                        self.reservation = Reservation::Overdraft { _right };
                         return true;
                     }
-                    Came::Nothing => return false,
+                    WaitOutcome::Nothing => return false,
                 }
             }
         };
@@ -107,42 +107,42 @@ impl Held {
             Some(permits) => permits.merge(more),
             None => *permits = Some(more),
         }
-        if !share.grow_now(octets) {
-            share.grow(octets).await;
+        if !share.try_grow(size) {
+            share.grow(size).await;
         }
         true
     }
 
     /// When its growth was last looked at.
-    pub fn looked(&self) -> Instant {
-        self.looked.0
+    pub fn last_check(&self) -> Instant {
+        self.last_check.0
     }
 
     /// Looks at its growth. True: it keeps memory from others and hardly grows, so it should be given up.
-    pub fn is_in_the_way(&mut self, now: Instant) -> bool {
-        let octets = self.content.len().max(self.covered);
-        let (_, before) = std::mem::replace(&mut self.looked, (now, octets));
-        let is_slow = octets.saturating_sub(before) < GROWTH_BYTES_MIN;
-        is_slow && octets > 0 && self.of.free.available_permits() == 0
+    pub fn check_stalled(&mut self, now: Instant) -> bool {
+        let size = self.content.len().max(self.reserved_bytes);
+        let (_, before) = std::mem::replace(&mut self.last_check, (now, size));
+        let is_slow = size.saturating_sub(before) < GROWTH_BYTES_MIN;
+        is_slow && size > 0 && self.budget.free.available_permits() == 0
     }
 }
 
 /// How a wait ended.
-enum Came {
+enum WaitOutcome {
     Memory(OwnedSemaphorePermit),
     Overdraft(OwnedSemaphorePermit),
     Nothing,
 }
 
-impl Holdable {
-    async fn wait(&self, grains: u32) -> Came {
+impl BufferBudget {
+    async fn wait(&self, grains: u32) -> WaitOutcome {
         metrics::counter!("postroad_memory_waits_total").increment(1);
         // Neither semaphore is ever closed.
         tokio::select! {
             biased;
-            Ok(more) = self.free.clone().acquire_many_owned(grains) => Came::Memory(more),
-            Ok(right) = self.overdraft.clone().acquire_owned() => Came::Overdraft(right),
-            () = tokio::time::sleep(WAIT_MAX) => Came::Nothing,
+            Ok(more) = self.free.clone().acquire_many_owned(grains) => WaitOutcome::Memory(more),
+            Ok(right) = self.overdraft.clone().acquire_owned() => WaitOutcome::Overdraft(right),
+            () = tokio::time::sleep(WAIT_MAX) => WaitOutcome::Nothing,
         }
     }
 }

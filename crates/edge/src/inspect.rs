@@ -8,28 +8,28 @@ use mail::Reply;
 use mail::header::HeaderSummary;
 use verify::Verification;
 
-use crate::append::{Incoming, unix_millis};
+use crate::append::{IncomingMessage, unix_millis};
 use crate::forged;
-use crate::held::{HEADER_BYTES_FREE, Held};
+use crate::held::{BufferedContent, HEADER_BYTES_FREE};
 use crate::submitted::Header;
 
 /// What is done with a message beyond queueing it.
-pub(crate) struct Plan {
+pub(crate) struct InspectionPlan {
     /// Our authserv-id (RFC 8601 section 2.5).
     pub id: Arc<str>,
     /// Fields that carry it are removed.
     pub removes_forged: bool,
     pub verification: Option<Box<Verification>>,
     /// Fields that name the block lists which have the client.
-    pub marks: String,
+    pub block_list_fields: String,
     pub milters: Vec<milter::Milter>,
 }
 
 /// A message that has a plan.
 pub(crate) struct Inspection {
-    pub plan: Plan,
+    pub plan: InspectionPlan,
     /// What has not gone on to the queue; `None`: content streams.
-    pub held: Option<Held>,
+    pub held: Option<BufferedContent>,
     /// What the header block says, if it was changed.
     pub header: Option<HeaderSummary>,
     in_body: bool,
@@ -43,7 +43,7 @@ impl Inspection {
             return true;
         };
         let searched = held.content.len();
-        if self.holds_all && !held.cover(searched + content.len()).await {
+        if self.holds_all && !held.reserve(searched + content.len()).await {
             return false;
         }
         held.content.extend_from_slice(content);
@@ -51,14 +51,14 @@ impl Inspection {
             self.hash(content);
             return true;
         }
-        let came = held.content.len();
+        let received = held.content.len();
         let Some(end) = forged::end_of_header(&mut held.content, searched) else {
-            return came <= HEADER_BYTES_FREE || held.cover(came).await;
+            return received <= HEADER_BYTES_FREE || held.reserve(received).await;
         };
-        if held.content.len() != came {
+        if held.content.len() != received {
             self.header = Some(forged::summary(&held.content[..end]));
         }
-        self.header_came(end);
+        self.on_header_complete(end);
         true
     }
 
@@ -69,7 +69,7 @@ impl Inspection {
     }
 
     /// The first `end` octets of what is held are the header block.
-    fn header_came(&mut self, end: usize) {
+    fn on_header_complete(&mut self, end: usize) {
         self.in_body = true;
         let Some(held) = &mut self.held else { return };
         let (block, body) = held.content.split_at(end);
@@ -88,12 +88,12 @@ impl Inspection {
     }
 }
 
-impl Incoming {
+impl IncomingMessage {
     /// Before any content.
-    pub fn inspect(&mut self, plan: Plan) {
-        let adds_fields = plan.verification.is_some() || !plan.marks.is_empty();
+    pub fn inspect(&mut self, plan: InspectionPlan) {
+        let adds_fields = plan.verification.is_some() || !plan.block_list_fields.is_empty();
         // Without heads our fields lead the first chunk, so that cannot go before the final dot.
-        let holds_all = !plan.milters.is_empty() || adds_fields && !self.knows_parts();
+        let holds_all = !plan.milters.is_empty() || adds_fields && !self.supports_split_messages();
         self.inspection = Some(Box::new(Inspection {
             plan,
             held: Some(self.appender.holdable.hold()),
@@ -118,11 +118,11 @@ impl Incoming {
             }
         }
         let released = released.as_ref().map(|held| &held.content[..]);
-        self.gather(released.unwrap_or(content)).await;
+        self.buffer_content(released.unwrap_or(content)).await;
     }
 
     /// What is held of it at present.
-    pub(crate) fn held(&self) -> Option<&Held> {
+    pub(crate) fn held(&self) -> Option<&BufferedContent> {
         match &self.header {
             Header::Collecting(_, Some(held)) => Some(held),
             _ => self.inspection.as_ref()?.held.as_ref(),
@@ -130,12 +130,12 @@ impl Incoming {
     }
 
     /// Defers the message if what is held of it is in the way of others.
-    pub(crate) fn make_way(&mut self, now: Instant) {
+    pub(crate) fn defer_if_stalled(&mut self, now: Instant) {
         let held = match &mut self.header {
             Header::Collecting(_, Some(held)) => Some(&mut **held),
             _ => self.inspection.as_mut().and_then(|it| it.held.as_mut()),
         };
-        if held.is_some_and(|held| held.is_in_the_way(now)) {
+        if held.is_some_and(|held| held.check_stalled(now)) {
             self.fail(Reply::no_memory(), "memory");
         }
     }
@@ -146,7 +146,7 @@ impl Incoming {
         if !inspection.in_body {
             // RFC 5322 section 3.5: a message need not have a body, nor the empty line before one.
             let all = inspection.held.as_ref().map(|held| held.content.len());
-            inspection.header_came(all.unwrap_or_default());
+            inspection.on_header_complete(all.unwrap_or_default());
         }
         Some(inspection)
     }

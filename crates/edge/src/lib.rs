@@ -63,8 +63,8 @@ pub use certificates::{CertificateError, Certificates, PAIRS_MAX};
 pub use chunk_sizes::CHUNKS_MAX;
 pub use client::AddressSource;
 pub use config::{
-    ASK_TIMEOUT, BODY_BYTES_MAX, Config, HANDSHAKE_TIMEOUT, PROXY_HEADER_TIMEOUT, StartTlsUse,
-    VERIFY_TIMEOUT,
+    BODY_BYTES_MAX, CALL_FORWARD_TIMEOUT, Config, HANDSHAKE_TIMEOUT, PROXY_HEADER_TIMEOUT,
+    StartTlsPolicy, VERIFY_TIMEOUT,
 };
 pub use describe::{COUNTERS, describe_metrics};
 pub use ready::Readiness;
@@ -72,9 +72,9 @@ pub use ready::Readiness;
 use append::Appender;
 use block_lists::BlockLists;
 use call_forward::CallForward;
-use held::Holdable;
+use held::BufferBudget;
 use logins::Logins;
-use memory::Memory;
+use memory::MemoryBudget;
 use milters::Milters;
 use node::Node;
 
@@ -124,7 +124,7 @@ pub fn start(
 ) -> Result<Edge, EdgeError> {
     let tls = config.certificates.clone().map(tls::server_config);
     let tls = tls.transpose().map_err(EdgeError::Tls)?;
-    let needed = config.starttls == StartTlsUse::Required || !config.listen_tls.is_empty();
+    let needed = config.starttls == StartTlsPolicy::Required || !config.listen_tls.is_empty();
     if tls.is_none() && needed {
         return Err(EdgeError::NoCertificate);
     }
@@ -144,20 +144,24 @@ pub fn start(
     if addresses.is_empty() {
         return Err(EdgeError::NoListener);
     }
-    let memory = Memory::new(config.body_bytes);
+    let memory = MemoryBudget::new(config.body_bytes);
     let appender = Appender {
         queue,
-        holdable: Holdable::new(&memory),
+        holdable: BufferBudget::new(&memory),
         memory,
         node: config.name.as_str().into(),
         chunk_after: config.chunk_after,
         runs: Default::default(),
     };
     let clients = tls_client::TlsClients::new(config.tls_ca.as_deref())?;
-    let call_forward = CallForward::new(config.resolver.clone(), config.ask, clients);
+    let call_forward = CallForward::new(
+        config.resolver.clone(),
+        config.call_forward_timeout,
+        clients,
+    );
     let node = Arc::new(Node {
         call_forward,
-        verifier: Verifier::new(config.resolver.clone()).with_deadline(config.verify),
+        verifier: Verifier::new(config.resolver.clone()).with_deadline(config.verify_timeout),
         block_lists: BlockLists::new(config.resolver.clone()),
         milters: Milters::default(),
         logins: Logins::new(),
@@ -170,9 +174,9 @@ pub fn start(
         draining: shutdown,
         cut_off: CancellationToken::new(),
     });
-    let (tell, readiness) = watch::channel(Readiness::NotReady("starting".into()));
+    let (readiness_tx, readiness) = watch::channel(Readiness::NotReady("starting".into()));
     let (accepting, sessions) = (TaskTracker::new(), TaskTracker::new());
-    accepting.spawn(ready::watch(node.clone(), tell));
+    accepting.spawn(ready::watch(node.clone(), readiness_tx));
     if let Some(certificates) = &node.config.certificates {
         accepting.spawn(certificates.clone().follow(node.draining.clone()));
     }
@@ -227,13 +231,13 @@ impl Edge {
         self.accepting.close();
         self.accepting.wait().await;
         self.sessions.close();
-        let patience = self.node.settings().drain;
+        let drain_timeout = self.node.settings().drain;
         tracing::info!(
             sessions = self.sessions.len(),
-            seconds = patience.as_secs(),
+            seconds = drain_timeout.as_secs(),
             "draining"
         );
-        if tokio::time::timeout(patience, self.sessions.wait())
+        if tokio::time::timeout(drain_timeout, self.sessions.wait())
             .await
             .is_err()
         {
@@ -248,6 +252,6 @@ impl Edge {
 }
 
 /// What is behind a lock. Nothing here is changed in two steps, so what a thread left that panicked is whole.
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,11 +10,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::client::{self, NoHeader, Origin, Who};
+use crate::client::{self, Origin, PeerInfo, ProxyHeaderError};
 use crate::node::Node;
 use crate::permit::{Exceeded, Permit};
 use crate::proxy::{self, Header};
-use crate::session::Conversation;
+use crate::session::SessionDriver;
 use crate::tls;
 
 /// After a failed accept (no file descriptors, most likely) others get time to end.
@@ -22,7 +22,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a starting edge leaves connections in the backlog until a queue node has said which format is in force. Without that it
 /// assumes the oldest: no DSN, and one tenant in a transaction. A queue node that is there answers within milliseconds.
-const QUEUE_AWAITED: Duration = Duration::from_secs(2);
+const QUEUE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A listening socket.
 #[derive(Debug)]
@@ -50,13 +50,13 @@ impl Listener {
 
 /// Accepts until the node drains; the listening socket is closed on return.
 pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTracker) {
-    let reached = node.appender.queue.ready(QUEUE_AWAITED);
+    let reached = node.appender.queue.ready(QUEUE_WAIT_TIMEOUT);
     // Readiness reports a queue that is away.
     let _ = node.draining.run_until_cancelled(reached).await;
     let accept = || node.draining.run_until_cancelled(listener.socket.accept());
     while let Some(accepted) = accept().await {
         match accepted {
-            Ok((socket, client)) => welcome(&node, socket, client, &listener, &sessions),
+            Ok((socket, client)) => admit_connection(&node, socket, client, &listener, &sessions),
             Err(error) => {
                 tracing::warn!(%error, listener = %listener.name, "cannot accept a connection; if this goes on, raise the limit of open files");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -65,7 +65,7 @@ pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTr
     }
 }
 
-fn welcome(
+fn admit_connection(
     node: &Arc<Node>,
     socket: TcpStream,
     client: SocketAddr,
@@ -78,14 +78,14 @@ fn welcome(
         true => Origin::Proxy,
         false => Origin::Connection,
     };
-    let who = Who {
+    let peer = PeerInfo {
         client,
         origin,
         listener: listener.name.clone(),
         port: listener.port,
     };
     let permit = node.permits.take(settings.connections);
-    let permit = permit.and_then(|permit| count(node, permit, &who));
+    let permit = permit.and_then(|permit| count(node, permit, &peer));
     let permit = match permit {
         Ok(permit) => permit,
         Err(exceeded) => return refuse(socket, client, exceeded, listener.implicit),
@@ -95,13 +95,13 @@ fn welcome(
         tracing::debug!(%error, %client, "the connection ended before it began");
         return;
     }
-    let session = begin(node.clone(), socket, who, listener.implicit, permit);
+    let session = begin(node.clone(), socket, peer, listener.implicit, permit);
     sessions.spawn(session);
 }
 
 /// Counts a session for its client, if that is known.
-fn count(node: &Node, mut permit: Permit, who: &Who) -> Result<Permit, Exceeded> {
-    if let Some(client) = who.counted_address(node.address_source()) {
+fn count(node: &Node, mut permit: Permit, peer: &PeerInfo) -> Result<Permit, Exceeded> {
+    if let Some(client) = peer.counted_address(node.address_source()) {
         permit.count_for(client, node.settings().connections_per_source)?;
     }
     Ok(permit)
@@ -110,59 +110,59 @@ fn count(node: &Node, mut permit: Permit, who: &Who) -> Result<Permit, Exceeded>
 async fn begin(
     node: Arc<Node>,
     mut socket: TcpStream,
-    mut who: Who,
+    mut peer: PeerInfo,
     implicit: bool,
     mut permit: Permit,
 ) {
-    if who.origin == Origin::Proxy {
-        let header = client::read_header(&mut socket, node.config.proxy_header);
+    if peer.origin == Origin::Proxy {
+        let header = client::read_header(&mut socket, node.config.proxy_header_timeout);
         let Some(header) = node.draining.run_until_cancelled(header).await else {
-            return farewell(socket, &Reply::shutting_down(), implicit);
+            return reply_and_close(socket, &Reply::shutting_down(), implicit);
         };
         match header {
             Ok(Header::Client(client)) => {
-                who.client = client;
+                peer.client = client;
                 // A proxy may stand behind another one, and name that.
                 if !node.proxies().contains(client.ip()) {
-                    who.origin = Origin::Header;
+                    peer.origin = Origin::Header;
                 }
-                permit = match count(&node, permit, &who) {
+                permit = match count(&node, permit, &peer) {
                     Ok(permit) => permit,
                     Err(exceeded) => return refuse(socket, client, exceeded, implicit),
                 };
             }
             Ok(Header::Nobody) => {}
-            Ok(Header::Local) => who.origin = Origin::Probe,
-            Err(error) => return no_header(socket, &who, &error, implicit),
+            Ok(Header::Local) => peer.origin = Origin::Probe,
+            Err(error) => return reject_missing_header(socket, &peer, &error, implicit),
         }
     }
     metrics::counter!("postroad_sessions_total").increment(1);
     // Lines that people read name the client themselves.
-    let span = tracing::debug_span!("accept", client = %who.client);
-    let session = talk(node.clone(), socket, who, implicit).instrument(span);
+    let span = tracing::debug_span!("accept", client = %peer.client);
+    let session = run_session(node.clone(), socket, peer, implicit).instrument(span);
     let _ = node.cut_off.run_until_cancelled(session).await;
     drop(permit);
 }
 
-async fn talk(node: Arc<Node>, socket: TcpStream, who: Who, implicit: bool) {
+async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implicit: bool) {
     let Some(config) = node.tls.clone().filter(|_| implicit) else {
-        return Conversation::new(node, socket, who).run().await;
+        return SessionDriver::new(node, socket, peer).run().await;
     };
-    let client = who.client.ip();
-    let shaken = match client::first_octets(&socket, node.config.handshake).await {
+    let client = peer.client.ip();
+    let handshake = match client::peek_first_bytes(&socket, node.config.handshake_timeout).await {
         // Whoever looks whether the port is open says nothing.
         Ok(first) if first.is_empty() => return,
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return,
         Ok(first) if proxy::begins_header(&first) => Err(io::Error::other(proxy::NOT_TRUSTED)),
-        Ok(_) => tls::accept(config, socket, node.config.handshake).await,
+        Ok(_) => tls::accept(config, socket, node.config.handshake_timeout).await,
         Err(error) => {
             metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);
             Err(error)
         }
     };
-    match shaken {
+    match handshake {
         Ok((stream, facts)) => {
-            let session = Conversation::over_tls(node, stream, facts, who);
+            let session = SessionDriver::over_tls(node, stream, facts, peer);
             session.run().await;
         }
         Err(error) => tracing::info!(%client, %error, "the TLS handshake failed"),
@@ -170,9 +170,14 @@ async fn talk(node: Arc<Node>, socket: TcpStream, who: Who, implicit: bool) {
 }
 
 /// Ends the connection of a trusted proxy that does not say for whom it connects.
-fn no_header(socket: TcpStream, who: &Who, error: &NoHeader, silent: bool) {
-    let (proxy, listener) = (who.client, &who.listener);
-    if matches!(error, NoHeader::Probe) {
+fn reject_missing_header(
+    socket: TcpStream,
+    peer: &PeerInfo,
+    error: &ProxyHeaderError,
+    silent: bool,
+) {
+    let (proxy, listener) = (peer.client, &peer.listener);
+    if matches!(error, ProxyHeaderError::Probe) {
         return tracing::debug!(%proxy, %listener, "a probe ended");
     }
     metrics::counter!("postroad_proxy_headers_missing_total").increment(1);
@@ -182,18 +187,18 @@ fn no_header(socket: TcpStream, who: &Who, error: &NoHeader, silent: bool) {
          set clientAddress to Unknown until the proxy sends them, or its clients can send their own"
     );
     // A client that waits for its greeting hears why there is none, and comes again when it is mended.
-    farewell(socket, &Reply::proxy_header_missing(), silent);
+    reply_and_close(socket, &Reply::proxy_header_missing(), silent);
 }
 
 fn refuse(socket: TcpStream, client: SocketAddr, exceeded: Exceeded, silent: bool) {
     metrics::counter!("postroad_refused_sessions_total", "limit" => exceeded.as_str()).increment(1);
     tracing::info!(%client, limit = exceeded.as_str(), "SMTP session refused");
-    farewell(socket, &Reply::too_many_sessions(), silent);
+    reply_and_close(socket, &Reply::too_many_sessions(), silent);
 }
 
 /// Says one reply without a task: the socket's buffer is empty, so the one write never waits. Where TLS comes first nothing can be
 /// said for as little.
-fn farewell(socket: TcpStream, reply: &Reply, silent: bool) {
+fn reply_and_close(socket: TcpStream, reply: &Reply, silent: bool) {
     if silent {
         return;
     }

@@ -3,9 +3,9 @@
 use mail::{AddressDetail, Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::Refusal;
 use sasl::Mechanism;
-use smtp::server::{Commit, Refused};
+use smtp::server::{Commit, Rejection};
 
-use crate::client::Who;
+use crate::client::PeerInfo;
 
 /// Recipients of a message that are named; how many there are is said too.
 const RECIPIENTS_NAMED_MAX: usize = 10;
@@ -26,7 +26,7 @@ pub(crate) struct Findings {
 
 /// Writes the lines of one SMTP session.
 pub(crate) struct Log<'a> {
-    pub who: &'a Who,
+    pub peer: &'a PeerInfo,
     pub detail: AddressDetail,
 }
 
@@ -38,24 +38,24 @@ impl Log<'_> {
         commit: &Commit,
         principal: Option<&str>,
         seconds: f64,
-        found: &Findings,
+        findings: &Findings,
     ) {
         let envelope = &commit.envelope;
         tracing::info!(
             %id,
-            client = %self.who.client.ip(),
+            client = %self.peer.client.ip(),
             principal = principal.unwrap_or("none"),
-            from = %self.detail.of(&path(&envelope.return_path)),
-            to = %self.detail.of(&recipients(envelope)),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
             recipients = envelope.recipients.len(),
             size = commit.size,
             message_id = commit.header.message_id.as_deref().unwrap_or_default(),
-            spf = found.spf,
-            dkim = found.dkim,
-            dmarc = found.dmarc,
-            block_list = found.block_list.as_deref(),
-            milter = found.milter.as_deref(),
-            held = found.held.as_deref().map(|why| self.detail.of(why).to_string()),
+            spf = findings.spf,
+            dkim = findings.dkim,
+            dmarc = findings.dmarc,
+            block_list = findings.block_list.as_deref(),
+            milter = findings.milter.as_deref(),
+            held = findings.held.as_deref().map(|reason| self.detail.redact(reason).to_string()),
             seconds,
             "message accepted"
         );
@@ -67,40 +67,40 @@ impl Log<'_> {
         id: Option<Ulid>,
         commit: &Commit,
         reply: &Reply,
-        why: &str,
-        found: &Findings,
+        reason: &str,
+        findings: &Findings,
     ) {
         let envelope = &commit.envelope;
         tracing::info!(
             id = id.map(|id| id.to_string()),
-            client = %self.who.client.ip(),
-            from = %self.detail.of(&path(&envelope.return_path)),
-            to = %self.detail.of(&recipients(envelope)),
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
             recipients = envelope.recipients.len(),
             size = commit.size,
-            reply = %self.detail.of(&reply.to_string()),
-            why,
-            spf = found.spf,
-            dkim = found.dkim,
-            dmarc = found.dmarc,
-            block_list = found.block_list.as_deref(),
-            milter = found.milter.as_deref(),
+            reply = %self.detail.redact(&reply.to_string()),
+            why = reason,
+            spf = findings.spf,
+            dkim = findings.dkim,
+            dmarc = findings.dmarc,
+            block_list = findings.block_list.as_deref(),
+            milter = findings.milter.as_deref(),
             "message refused"
         );
     }
 
     /// The queue does not have the message, and the client was told 250, as a milter wanted.
-    pub fn discarded(&self, id: Ulid, commit: &Commit, found: &Findings) {
+    pub fn discarded(&self, id: Ulid, commit: &Commit, findings: &Findings) {
         let envelope = &commit.envelope;
         tracing::info!(
             %id,
-            client = %self.who.client.ip(),
-            from = %self.detail.of(&path(&envelope.return_path)),
-            to = %self.detail.of(&recipients(envelope)),
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
             recipients = envelope.recipients.len(),
             size = commit.size,
             message_id = commit.header.message_id.as_deref().unwrap_or_default(),
-            milter = found.milter.as_deref(),
+            milter = findings.milter.as_deref(),
             "message discarded"
         );
     }
@@ -110,9 +110,9 @@ impl Log<'_> {
         let envelope = &commit.envelope;
         tracing::warn!(
             %id,
-            client = %self.who.client.ip(),
-            from = %self.detail.of(&path(&envelope.return_path)),
-            to = %self.detail.of(&recipients(envelope)),
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
             "the queue did not say whether it has the message: the connection is closed without a reply, and the client sends it again"
         );
     }
@@ -120,8 +120,8 @@ impl Log<'_> {
     /// A login failed. The client was told less.
     pub fn login_refused(&self, username: &str, mechanism: Option<Mechanism>, reason: &str) {
         tracing::info!(
-            client = %self.who.client.ip(),
-            username = %self.detail.of(username),
+            client = %self.peer.client.ip(),
+            username = %self.detail.redact(username),
             mechanism = mechanism.map(Mechanism::name),
             reason,
             "login failed"
@@ -131,10 +131,10 @@ impl Log<'_> {
     /// A sender was refused by what is declared, or has reached a limit.
     pub fn sender_refused(&self, from: &ReversePath, refusal: &Refusal) {
         tracing::info!(
-            client = %self.who.client.ip(),
-            from = %self.detail.of(&path(from)),
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(from)),
             code = refusal.reply.code,
-            why = %self.detail.of(&refusal.why),
+            why = %self.detail.redact(&refusal.reason),
             "sender refused"
         );
     }
@@ -142,22 +142,22 @@ impl Log<'_> {
     /// A recipient was refused by what is declared.
     pub fn recipient_refused(&self, from: Option<&ReversePath>, to: &Mailbox, refusal: &Refusal) {
         tracing::info!(
-            client = %self.who.client.ip(),
-            from = %self.detail.of(&from.map(path).unwrap_or_default()),
-            to = %self.detail.of(&to.to_string()),
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&from.map(path).unwrap_or_default()),
+            to = %self.detail.redact(&to.to_string()),
             code = refusal.reply.code,
-            why = %self.detail.of(&refusal.why),
+            why = %self.detail.redact(&refusal.reason),
             "recipient refused"
         );
     }
 
     /// A command or a message was refused by the rules of SMTP or by a limit.
-    pub fn refused(&self, from: Option<&ReversePath>, refused: &Refused) {
+    pub fn refused(&self, from: Option<&ReversePath>, refused: &Rejection) {
         tracing::info!(
-            client = %self.who.client.ip(),
-            from = %self.detail.of(&from.map(path).unwrap_or_default()),
-            command = %self.detail.of(&refused.command),
-            reply = %self.detail.of(&refused.reply.to_string()),
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&from.map(path).unwrap_or_default()),
+            command = %self.detail.redact(&refused.command),
+            reply = %self.detail.redact(&refused.reply.to_string()),
             "refused"
         );
     }

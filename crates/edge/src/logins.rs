@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::hmac;
-use policy::{FailedLogins, Recent};
+use policy::{FailedLogins, RecentCache};
 use resource::Account;
 use sasl::{Secret, Verifier};
 use tokio::sync::Semaphore;
@@ -17,18 +17,18 @@ use crate::lock;
 const VERIFIERS_MAX: usize = 2;
 /// How long a password that was right is known again. Its check takes some three times the CPU of all else of a session under TLS, and many
 /// applications log in for each message.
-const REMEMBERED_FOR: Duration = Duration::from_secs(300);
+const CACHE_TTL: Duration = Duration::from_secs(300);
 /// Passwords that are remembered, some 50 octets each.
-const REMEMBERED_MAX: usize = 20_000;
+const CACHE_ENTRIES_MAX: usize = 20_000;
 
 /// What all sessions of a node share of logins.
 pub(crate) struct Logins {
     /// Half of the CPUs at most: mail goes on whatever passwords are tried.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Accounts with expensive verifiers wait here instead, so that they delay only each other.
-    expensive_places: Arc<Semaphore>,
+    expensive_permits: Arc<Semaphore>,
     /// Which passwords were right, by their HMAC with the verifier that knew them: one that is the account's no more is not found.
-    right: Mutex<Recent<[u8; 32], ()>>,
+    verified: Mutex<RecentCache<[u8; 32], ()>>,
     /// By chance, and known to this process alone.
     key: hmac::Key,
     pub failed: Mutex<FailedLogins>,
@@ -39,9 +39,9 @@ impl Logins {
         let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let key: [u8; 32] = rand::random();
         Logins {
-            places: Arc::new(Semaphore::new((cpus / 2).max(1))),
-            expensive_places: Arc::new(Semaphore::new(1)),
-            right: Mutex::new(Recent::new(REMEMBERED_FOR, REMEMBERED_MAX)),
+            permits: Arc::new(Semaphore::new((cpus / 2).max(1))),
+            expensive_permits: Arc::new(Semaphore::new(1)),
+            verified: Mutex::new(RecentCache::new(CACHE_TTL, CACHE_ENTRIES_MAX)),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             failed: Mutex::default(),
         }
@@ -58,7 +58,7 @@ impl Logins {
     ) -> Result<Option<Verifier>, JoinError> {
         let own = account.map_or(&[][..], |account| account.verifiers.as_slice());
         let tags: Vec<[u8; 32]> = own.iter().map(|one| self.tag(one, &password)).collect();
-        let is_right = |tag: &[u8; 32]| lock(&self.right).get(*tag, Instant::now()).is_some();
+        let is_right = |tag: &[u8; 32]| lock(&self.verified).get(*tag, Instant::now()).is_some();
         if let Some(found) = tags.iter().position(is_right) {
             return Ok(Some(own[found].clone()));
         }
@@ -66,7 +66,7 @@ impl Logins {
         verifiers.resize_with(VERIFIERS_MAX.max(own.len()), || {
             Verifier::decoy("", &[0; 32])
         });
-        let place = self.places_for(own).clone().acquire_owned().await;
+        let place = self.permits_for(own).clone().acquire_owned().await;
         let check = tokio::task::spawn_blocking(move || {
             let _place = place;
             let mut verifiers = verifiers.iter();
@@ -78,15 +78,15 @@ impl Logins {
         let Some(found) = found?.filter(|found| *found < own.len()) else {
             return Ok(None);
         };
-        lock(&self.right).get_or_new(tags[found], Instant::now());
+        lock(&self.verified).get_or_default(tags[found], Instant::now());
         Ok(Some(own[found].clone()))
     }
 
-    fn places_for(&self, verifiers: &[Verifier]) -> &Arc<Semaphore> {
+    fn permits_for(&self, verifiers: &[Verifier]) -> &Arc<Semaphore> {
         if verifiers.iter().any(Verifier::is_expensive) {
-            &self.expensive_places
+            &self.expensive_permits
         } else {
-            &self.places
+            &self.permits
         }
     }
 
@@ -109,8 +109,8 @@ pub(crate) fn verifiers(
     cluster_id: &[u8],
 ) -> Vec<Verifier> {
     let mut key = [0; 32];
-    for (octet, own) in key.iter_mut().zip(cluster_id.iter().cycle()) {
-        *octet = *own;
+    for (byte, own) in key.iter_mut().zip(cluster_id.iter().cycle()) {
+        *byte = *own;
     }
     let decoy = Verifier::decoy(&username.to_lowercase(), &key);
     account.map_or(vec![decoy], |account| account.verifiers.clone())
@@ -121,13 +121,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expensive_verifiers_do_not_occupy_the_places_of_others() {
+    fn expensive_verifiers_use_separate_permits() {
         let logins = Logins::new();
         let usual = Verifier::decoy("ann", &[0; 32]);
         let text = usual.to_string().replacen("10000:", "1000000:", 1);
-        let expensive = logins.places_for(&[usual.clone(), text.parse().unwrap()]);
+        let expensive = logins.permits_for(&[usual.clone(), text.parse().unwrap()]);
         let _all = expensive.try_acquire_many(expensive.available_permits() as u32);
         assert_eq!(expensive.available_permits(), 0);
-        assert!(logins.places_for(&[usual]).try_acquire().is_ok());
+        assert!(logins.permits_for(&[usual]).try_acquire().is_ok());
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use memchr::memmem;
-use milter::{Address, Filtered, Milter, OnFailure, SessionInfo};
+use milter::{Address, ChainResult, Milter, OnFailure, SessionInfo};
 use resource::{MilterAddress, MilterFailure, MilterSettings};
 
 use crate::forged;
@@ -42,19 +42,19 @@ impl Milters {
         session: &SessionInfo<'_>,
         content: Bytes,
         bytes_max: u64,
-    ) -> Filtered {
+    ) -> ChainResult {
         let filtered = milter::filter(chain, session, content, bytes_max).await;
         for run in &filtered.runs {
             let milter = run.name.as_str();
-            metrics::counter!("postroad_milter_verdicts_total", "milter" => milter.to_owned(), "verdict" => run.word())
+            metrics::counter!("postroad_milter_verdicts_total", "milter" => milter.to_owned(), "verdict" => run.metric_label())
                 .increment(1);
             metrics::histogram!("postroad_milter_seconds", "milter" => milter.to_owned())
                 .record(run.elapsed.as_secs_f64());
             match &run.result {
-                Err(error) if self.outages.begins(milter) => {
+                Err(error) if self.outages.record_failure(milter) => {
                     tracing::warn!(milter, %error, "the milter failed, so its `onFailure` decides");
                 }
-                Ok(_) if self.outages.ends(milter) => {
+                Ok(_) if self.outages.record_success(milter) => {
                     tracing::info!(milter, "the milter works again");
                 }
                 _ => {}
@@ -71,7 +71,7 @@ pub(crate) fn without_own(block: &[u8], fields: &[u8]) -> Option<Vec<u8>> {
     }
     let is_whole = |&at: &usize| {
         let begins_line = at == 0 || block[at - 1] == b'\n';
-        begins_line && !forged::continues(&block[at + fields.len()..])
+        begins_line && !forged::is_continuation_line(&block[at + fields.len()..])
     };
     let at = memmem::find_iter(block, fields).find(is_whole)?;
     Some([&block[..at], &block[at + fields.len()..]].concat())

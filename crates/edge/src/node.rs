@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use mail::{AddressDetail, Domain, Host, Mailbox, RelayMark};
-use policy::{HourlyLimits, Offer};
+use policy::{HourlyLimits, LoginOffer};
 use resource::{Catalog, ClientAddress, EdgeSettings, ListenerSettings, ProxyNetworks, TlsMode};
 use sasl::Mechanism;
 use smtp::server::{AuthOffer, StartTls};
@@ -15,8 +15,8 @@ use verify::Verifier;
 use crate::append::Appender;
 use crate::block_lists::BlockLists;
 use crate::call_forward::CallForward;
-use crate::client::{AddressSource, Who};
-use crate::config::{Config, StartTlsUse};
+use crate::client::{AddressSource, PeerInfo};
+use crate::config::{Config, StartTlsPolicy};
 use crate::logins::Logins;
 use crate::milters::Milters;
 use crate::permit::Permits;
@@ -75,8 +75,8 @@ impl Node {
     }
 
     /// The address that networks are held against; `None`: the client's own is not known.
-    pub fn own_address(&self, who: &Who) -> Option<IpAddr> {
-        let own = who.own_address(self.address_source());
+    pub fn own_address(&self, peer: &PeerInfo) -> Option<IpAddr> {
+        let own = peer.own_address(self.address_source());
         // It may have become a proxy's since the session began.
         own.filter(|own| !self.proxies().contains(*own))
     }
@@ -104,7 +104,7 @@ impl Node {
         let Host::Domain(domain) = recipient.host() else {
             return None;
         };
-        let ours = || *domain == self.hostname() || self.is_the_relays(domain);
+        let ours = || *domain == self.hostname() || self.is_relay_domain(domain);
         if !recipient.local().eq_ignore_ascii_case("postmaster") || !ours() {
             return None;
         }
@@ -120,7 +120,7 @@ impl Node {
 
     /// The relay is called so, and nobody has declared the domain for mail: delivery reports come from its postmaster, whatever
     /// the pool's own name is. A return path domain needs a postmaster too.
-    fn is_the_relays(&self, domain: &Domain) -> bool {
+    fn is_relay_domain(&self, domain: &Domain) -> bool {
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_deref();
         catalog.is_some_and(|catalog| {
@@ -131,31 +131,31 @@ impl Node {
     }
 
     /// What is declared of the port that a client came to.
-    pub fn listener(&self, who: &Who) -> Arc<ListenerSettings> {
+    pub fn listener(&self, peer: &PeerInfo) -> Arc<ListenerSettings> {
         let all = self.settings().listeners;
         let found = all.iter().find(|one| match self.config.is_pod {
-            true => one.port == who.port,
-            false => one.declared_port == who.port,
+            true => one.port == peer.port,
+            false => one.declared_port == peer.port,
         });
         let undeclared = || ListenerSettings {
-            name: who.listener.clone(),
-            port: who.port,
-            declared_port: who.port,
+            name: peer.listener.clone(),
+            port: peer.port,
+            declared_port: peer.port,
             submission: false,
             tls: TlsMode::Optional,
             auth: self.config.auth,
-            clear_networks: Vec::new(),
+            cleartext_login_networks: Vec::new(),
         };
         Arc::new(found.cloned().unwrap_or_else(undeclared))
     }
 
-    fn starttls(&self, listener: &ListenerSettings, logins: Option<Offer>) -> StartTls {
+    fn starttls(&self, listener: &ListenerSettings, logins: Option<LoginOffer>) -> StartTls {
         let certificates = self.config.certificates.as_ref();
-        let usable = certificates.filter(|certificates| certificates.any());
+        let usable = certificates.filter(|certificates| certificates.has_usable());
         match (self.config.starttls, usable) {
             // Nothing is taken in clear, whether or not there is a certificate.
-            (StartTlsUse::Required, _) => StartTls::Required,
-            (StartTlsUse::Never, _) | (_, None) => StartTls::Off,
+            (StartTlsPolicy::Required, _) => StartTls::Required,
+            (StartTlsPolicy::Never, _) | (_, None) => StartTls::Off,
             (_, Some(usable)) => match listener.tls {
                 TlsMode::Required => StartTls::Required,
                 TlsMode::Optional | TlsMode::Implicit if !usable.is_self_signed() => {
@@ -170,7 +170,7 @@ impl Node {
     /// The settings of a session that begins now.
     pub fn smtp_config(&self, client: &policy::Client) -> Arc<smtp::server::Config> {
         let catalog = self.catalog();
-        let any_login = self.config.any_login.then_some(Offer {
+        let any_login = self.config.any_login.then_some(LoginOffer {
             in_clear: true,
             required: false,
             tokens: false,
@@ -189,7 +189,7 @@ impl Node {
                 mechanisms: usable
                     .filter(|one| offer.tokens || !is_token(one))
                     .collect(),
-                in_clear: offer.in_clear,
+                allow_plaintext: offer.in_clear,
                 required: offer.required,
             };
         }
@@ -197,13 +197,13 @@ impl Node {
             // With SCRAM the server must prove that it knows the password.
             config.auth.mechanisms = vec![Mechanism::Plain, Mechanism::Login];
         }
-        config.withheld = settings
+        config.disabled_extensions = settings
             .disabled_extensions
             .iter()
             .map(|extension| extension.keyword())
             .collect();
-        if !self.appender.knows_parts() {
-            config.withheld.push("DSN");
+        if !self.appender.supports_split_messages() {
+            config.disabled_extensions.push("DSN");
         }
         config.mark = Some(RelayMark::new(self.appender.queue.view().cluster_id()));
         config.refuse_early_talkers = !settings.greeting_pause.is_zero();

@@ -11,12 +11,12 @@ pub(crate) struct Outages(Mutex<HashSet<String>>);
 
 impl Outages {
     /// It failed; true: that is news.
-    pub fn begins(&self, name: &str) -> bool {
+    pub fn record_failure(&self, name: &str) -> bool {
         lock(&self.0).insert(name.to_owned())
     }
 
     /// It worked; true: that is news.
-    pub fn ends(&self, name: &str) -> bool {
+    pub fn record_success(&self, name: &str) -> bool {
         lock(&self.0).remove(name)
     }
 }

@@ -37,7 +37,7 @@ impl Exceeded {
 /// One SMTP session's place, given back when dropped.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    of: Arc<Permits>,
+    permits: Arc<Permits>,
     /// Whom it counts for.
     source: Option<IpAddr>,
 }
@@ -52,7 +52,7 @@ impl Permits {
         counts.total += 1;
         metrics::gauge!("postroad_open_sessions").set(counts.total as f64);
         Ok(Permit {
-            of: self.clone(),
+            permits: self.clone(),
             source: None,
         })
     }
@@ -66,7 +66,7 @@ impl Permit {
     /// Counts the session for its client, once it is known.
     pub fn count_for(&mut self, client: IpAddr, per_source: usize) -> Result<(), Exceeded> {
         let source = source(client);
-        let mut counts = self.of.counts();
+        let mut counts = self.permits.counts();
         let own = counts.sources.entry(source).or_default();
         if *own >= per_source {
             return Err(Exceeded::Source);
@@ -80,7 +80,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut counts = self.of.counts();
+        let mut counts = self.permits.counts();
         counts.total -= 1;
         metrics::gauge!("postroad_open_sessions").set(counts.total as f64);
         let Some(source) = self.source else {
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_counted_by_source_and_given_back() {
+    fn permits_are_counted_per_source_and_released() {
         let permits = Arc::new(Permits::default());
         let take = |client: &str| -> Result<Permit, Exceeded> {
             let mut permit = permits.take(3)?;

@@ -6,16 +6,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 /// How a header of version 2 begins. No SMTP command and no TLS record begins so.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// How a header of version 1 begins.
-const WORD: &[u8] = b"PROXY ";
+const V1_PREFIX: &[u8] = b"PROXY ";
 /// Octets of a header of version 1 with its line end (section 2.1).
-const LINE_OCTETS_MAX: usize = 107;
+const V1_BYTES_MAX: usize = 107;
 /// Octets of a header of version 2 before its addresses (section 2.2).
-const FIXED_OCTETS: usize = 16;
+const V2_FIXED_BYTES: usize = 16;
 /// Octets of two IPv6 addresses and two ports: all that is kept of what follows. The rest of a header (65,535 octets at most by its
 /// format) is read past.
-const ADDRESS_OCTETS_MAX: usize = 36;
+const ADDRESS_BYTES_MAX: usize = 36;
 
-const _: () = assert!(FIXED_OCTETS + ADDRESS_OCTETS_MAX < LINE_OCTETS_MAX);
+const _: () = assert!(V2_FIXED_BYTES + ADDRESS_BYTES_MAX < V1_BYTES_MAX);
 
 /// What the log says of a header that nobody asked for: it is not read, because anybody can write one.
 pub(crate) const NOT_TRUSTED: &str = "the connection begins with a PROXY protocol header and does not come from a trusted proxy; \
@@ -43,7 +43,7 @@ pub(crate) enum Malformed {
     Line,
     #[error(
         "the PROXY protocol header of version 1 has more than {} octets",
-        LINE_OCTETS_MAX
+        V1_BYTES_MAX
     )]
     LongLine,
     #[error("the PROXY protocol header has a version or command that does not exist: {0:#04x}")]
@@ -53,14 +53,14 @@ pub(crate) enum Malformed {
 }
 
 /// The first octets of a connection announce a header, though perhaps not a whole one.
-pub(crate) fn begins_header(octets: &[u8]) -> bool {
-    octets.starts_with(WORD) || octets.starts_with(&SIGNATURE)
+pub(crate) fn begins_header(bytes: &[u8]) -> bool {
+    bytes.starts_with(V1_PREFIX) || bytes.starts_with(&SIGNATURE)
 }
 
-/// A header that comes in pieces. What is kept of it never grows above [`LINE_OCTETS_MAX`].
+/// A header that comes in pieces. What is kept of it never grows above [`V1_BYTES_MAX`].
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
-    kept: Vec<u8>,
+    buffer: Vec<u8>,
     /// Of a header of version 2 whose address is known: octets that still belong to it.
     rest: Option<(Header, usize)>,
 }
@@ -71,35 +71,35 @@ impl Parser {
     ///
     /// # Errors
     /// As soon as the octets cannot become a header, however few they are.
-    pub fn feed(&mut self, octets: &[u8]) -> Result<(usize, Option<Header>), Malformed> {
-        for (taken, octet) in octets.iter().enumerate() {
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Header>), Malformed> {
+        for (taken, byte) in bytes.iter().enumerate() {
             if let Some((header, rest)) = self.rest {
-                let left = octets.len() - taken;
+                let left = bytes.len() - taken;
                 self.rest = Some((header, rest.saturating_sub(left)));
                 return Ok(match left < rest {
-                    true => (octets.len(), None),
+                    true => (bytes.len(), None),
                     false => (taken + rest, Some(header)),
                 });
             }
-            self.kept.push(*octet);
-            if let Some(header) = self.look()? {
+            self.buffer.push(*byte);
+            if let Some(header) = self.try_parse()? {
                 return Ok((taken + 1, Some(header)));
             }
         }
-        Ok((octets.len(), None))
+        Ok((bytes.len(), None))
     }
 
     /// What was kept so far, after each octet.
-    fn look(&mut self) -> Result<Option<Header>, Malformed> {
-        let kept = &self.kept[..];
-        if kept[0] == WORD[0] {
-            return line(kept);
+    fn try_parse(&mut self) -> Result<Option<Header>, Malformed> {
+        let buffer = &self.buffer[..];
+        if buffer[0] == V1_PREFIX[0] {
+            return line(buffer);
         }
-        let known = kept.len().min(SIGNATURE.len());
-        if kept[..known] != SIGNATURE[..known] {
+        let known = buffer.len().min(SIGNATURE.len());
+        if buffer[..known] != SIGNATURE[..known] {
             return Err(Malformed::NoHeader);
         }
-        let Some(fixed) = kept.first_chunk::<FIXED_OCTETS>() else {
+        let Some(fixed) = buffer.first_chunk::<V2_FIXED_BYTES>() else {
             return Ok(None);
         };
         let (command, family) = (fixed[12], fixed[13]);
@@ -110,18 +110,18 @@ impl Parser {
         // TCP over IPv4 and over IPv6; of all others only the length counts.
         let addresses = match (command, family) {
             (0x21, 0x11) => 12,
-            (0x21, 0x21) => ADDRESS_OCTETS_MAX,
+            (0x21, 0x21) => ADDRESS_BYTES_MAX,
             _ => 0,
         };
         if length < addresses {
             return Err(Malformed::Short);
         }
-        if kept.len() < FIXED_OCTETS + addresses {
+        if buffer.len() < V2_FIXED_BYTES + addresses {
             return Ok(None);
         }
         let header = match command {
             0x20 => Header::Local,
-            _ => client(&kept[FIXED_OCTETS..]),
+            _ => client(&buffer[V2_FIXED_BYTES..]),
         };
         let rest = length - addresses;
         self.rest = Some((header, rest));
@@ -134,12 +134,12 @@ fn client(addresses: &[u8]) -> Header {
     let port = |at: usize| u16::from_be_bytes([addresses[at], addresses[at + 1]]);
     let (ip, port): (IpAddr, u16) = match addresses.len() {
         12 => {
-            let octets: [u8; 4] = std::array::from_fn(|n| addresses[n]);
-            (Ipv4Addr::from(octets).into(), port(8))
+            let bytes: [u8; 4] = std::array::from_fn(|n| addresses[n]);
+            (Ipv4Addr::from(bytes).into(), port(8))
         }
-        ADDRESS_OCTETS_MAX => {
-            let octets: [u8; 16] = std::array::from_fn(|n| addresses[n]);
-            (Ipv6Addr::from(octets).into(), port(32))
+        ADDRESS_BYTES_MAX => {
+            let bytes: [u8; 16] = std::array::from_fn(|n| addresses[n]);
+            (Ipv6Addr::from(bytes).into(), port(32))
         }
         _ => return Header::Nobody,
     };
@@ -147,19 +147,19 @@ fn client(addresses: &[u8]) -> Header {
 }
 
 /// A header of version 1, as far as it came.
-fn line(kept: &[u8]) -> Result<Option<Header>, Malformed> {
-    let known = kept.len().min(WORD.len());
-    if kept[..known] != WORD[..known] {
+fn line(buffer: &[u8]) -> Result<Option<Header>, Malformed> {
+    let known = buffer.len().min(V1_PREFIX.len());
+    if buffer[..known] != V1_PREFIX[..known] {
         return Err(Malformed::NoHeader);
     }
-    let Some(line) = kept.strip_suffix(b"\r\n") else {
-        return match kept {
+    let Some(line) = buffer.strip_suffix(b"\r\n") else {
+        return match buffer {
             [.., b'\n'] => Err(Malformed::Line),
-            _ if kept.len() >= LINE_OCTETS_MAX => Err(Malformed::LongLine),
+            _ if buffer.len() >= V1_BYTES_MAX => Err(Malformed::LongLine),
             _ => Ok(None),
         };
     };
-    let words = std::str::from_utf8(&line[WORD.len()..]).map_err(|_| Malformed::Line)?;
+    let words = std::str::from_utf8(&line[V1_PREFIX.len()..]).map_err(|_| Malformed::Line)?;
     let words: Vec<&str> = words.split(' ').collect();
     let header = match words[..] {
         // Whatever else stands there is to be ignored.

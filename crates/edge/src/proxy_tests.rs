@@ -23,7 +23,7 @@ fn named(client: &str) -> Header {
 }
 
 /// Headers as proxies write them, and what they mean.
-fn good() -> Vec<(Vec<u8>, Header)> {
+fn valid_headers() -> Vec<(Vec<u8>, Header)> {
     let mapped = addresses("::ffff:192.0.2.1");
     // What AWS puts behind the addresses (PP2_TYPE_AWS, 0xea), and room for a client's certificate.
     let aws = [&addresses("192.0.2.1")[..], b"\xea\x00\x04\x01vpc"].concat();
@@ -67,15 +67,15 @@ fn good() -> Vec<(Vec<u8>, Header)> {
 }
 
 /// Feeds pieces of these lengths, over and over; gives the header and how many octets belong to it.
-fn feed(octets: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, Malformed> {
+fn feed(bytes: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, Malformed> {
     let (mut parser, mut at) = (Parser::default(), 0);
     for length in lengths.iter().cycle() {
-        let piece = &octets[at..octets.len().min(at + length)];
+        let piece = &bytes[at..bytes.len().min(at + length)];
         if piece.is_empty() {
             return Ok(None);
         }
         let (taken, header) = parser.feed(piece)?;
-        assert!(parser.kept.len() <= LINE_OCTETS_MAX);
+        assert!(parser.buffer.len() <= V1_BYTES_MAX);
         at += taken;
         if let Some(header) = header {
             return Ok(Some((header, at)));
@@ -90,17 +90,17 @@ fn feed(octets: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, Mal
 }
 
 #[test]
-fn every_header_is_read_to_its_last_octet_and_no_further() {
-    for (octets, header) in good() {
-        let more = [&octets[..], b"EHLO client.example\r\n"].concat();
+fn parser_consumes_exactly_the_header() {
+    for (bytes, header) in valid_headers() {
+        let more = [&bytes[..], b"EHLO client.example\r\n"].concat();
         let found = feed(&more, &[more.len()]);
-        assert_eq!(found, Ok(Some((header, octets.len()))));
-        assert_eq!(feed(&octets[..octets.len() - 1], &[7]), Ok(None));
+        assert_eq!(found, Ok(Some((header, bytes.len()))));
+        assert_eq!(feed(&bytes[..bytes.len() - 1], &[7]), Ok(None));
     }
 }
 
 #[test]
-fn what_is_no_header_is_refused_at_its_first_wrong_octet() {
+fn invalid_header_fails_at_first_bad_byte() {
     let short = binary(0x21, 0x21, &addresses("192.0.2.1"));
     let long = [b"PROXY UNKNOWN ".as_slice(), &[b'x'; 100]].concat();
     let cases: [(&[u8], Malformed); 16] = [
@@ -124,9 +124,9 @@ fn what_is_no_header_is_refused_at_its_first_wrong_octet() {
         (&binary(0x22, 0x11, b""), Malformed::Command(0x22)),
         (&short, Malformed::Short),
     ];
-    for (octets, why) in cases {
-        assert_eq!(feed(octets, &[octets.len()]), Err(why), "{octets:?}");
-        assert_eq!(feed(octets, &[1]), Err(why), "{octets:?}");
+    for (bytes, error) in cases {
+        assert_eq!(feed(bytes, &[bytes.len()]), Err(error), "{bytes:?}");
+        assert_eq!(feed(bytes, &[1]), Err(error), "{bytes:?}");
     }
 }
 
@@ -139,24 +139,24 @@ proptest! {
     })]
 
     #[test]
-    fn pieces_change_nothing(
-        which in 0..good().len(),
+    fn fragmentation_does_not_affect_valid_headers(
+        which in 0..valid_headers().len(),
         lengths in prop::collection::vec(1..90_usize, 1..6),
         behind in prop::collection::vec(any::<u8>(), 0..40),
     ) {
-        let (octets, header) = good().swap_remove(which);
-        let all = [&octets[..], &behind].concat();
-        prop_assert_eq!(feed(&all, &lengths), Ok(Some((header, octets.len()))));
+        let (bytes, header) = valid_headers().swap_remove(which);
+        let all = [&bytes[..], &behind].concat();
+        prop_assert_eq!(feed(&all, &lengths), Ok(Some((header, bytes.len()))));
     }
 
     #[test]
-    fn garbage_is_judged_alike_however_it_comes(
+    fn fragmentation_does_not_affect_random_input(
         begin in 0..4_usize,
-        octets in prop::collection::vec(any::<u8>(), 1..300),
+        bytes in prop::collection::vec(any::<u8>(), 1..300),
         lengths in prop::collection::vec(1..90_usize, 1..6),
     ) {
-        let begins: [&[u8]; 4] = [b"", WORD, b"PROXY TCP4 ", &SIGNATURE];
-        let octets = [begins[begin], &octets].concat();
-        prop_assert_eq!(feed(&octets, &lengths), feed(&octets, &[octets.len()]));
+        let begins: [&[u8]; 4] = [b"", V1_PREFIX, b"PROXY TCP4 ", &SIGNATURE];
+        let bytes = [begins[begin], &bytes].concat();
+        prop_assert_eq!(feed(&bytes, &lengths), feed(&bytes, &[bytes.len()]));
     }
 }

@@ -9,20 +9,20 @@ use crate::lock;
 use crate::node::Node;
 
 /// A message that was counted. Dropped it is given back: the client left, or the queue did not take it.
-pub(crate) struct Counted {
+pub(crate) struct QuotaReservation {
     node: Arc<Node>,
     quota: Quota,
     recipients: usize,
 }
 
-impl Counted {
+impl QuotaReservation {
     /// Counts a message to so many recipients.
     ///
     /// # Errors
     /// Its sender may send no more in this hour.
-    pub fn new(node: Arc<Node>, quota: Quota, recipients: usize) -> Verdict<Counted> {
+    pub fn new(node: Arc<Node>, quota: Quota, recipients: usize) -> Verdict<QuotaReservation> {
         lock(&node.hourly).take(&quota, recipients, Instant::now())?;
-        Ok(Counted {
+        Ok(QuotaReservation {
             node,
             quota,
             recipients,
@@ -30,16 +30,16 @@ impl Counted {
     }
 
     /// It was sent, or may have been.
-    pub fn keep(mut self) {
+    pub fn commit(mut self) {
         self.recipients = 0;
     }
 }
 
-impl Drop for Counted {
+impl Drop for QuotaReservation {
     fn drop(&mut self) {
         // A message has a recipient.
         if self.recipients > 0 {
-            lock(&self.node.hourly).give_back(&self.quota, self.recipients);
+            lock(&self.node.hourly).refund(&self.quota, self.recipients);
         }
     }
 }

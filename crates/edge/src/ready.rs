@@ -11,7 +11,7 @@ use crate::node::Node;
 /// An edge whose clock is further from cluster time makes ids that the queue may refuse as stale.
 const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 /// Between two looks at the clock when nothing else changes.
-const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(5);
+const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Whether the node should get connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,16 +29,16 @@ impl Readiness {
     }
 }
 
-/// Keeps `tell` true until the node drains. Once the queue was reached, losing it later makes a node not unready: it
+/// Keeps `readiness_tx` true until the node drains. Once the queue was reached, losing it later makes a node not unready: it
 /// answers 451, and another edge would do no better.
-pub(crate) async fn watch(node: Arc<Node>, tell: watch::Sender<Readiness>) {
+pub(crate) async fn watch(node: Arc<Node>, readiness_tx: watch::Sender<Readiness>) {
     let mut topology = node.appender.queue.topology();
     let mut catalog = node.catalog.clone();
     // Who waits for the start is told by the process when that takes long.
     let mut started = false;
     loop {
-        let now = judge(Seen::now(&node, &topology.borrow_and_update()));
-        let changed = tell.send_if_modified(|before| {
+        let now = evaluate_readiness(ReadinessInputs::now(&node, &topology.borrow_and_update()));
+        let changed = readiness_tx.send_if_modified(|before| {
             let changed = *before != now;
             *before = now.clone();
             changed
@@ -49,56 +49,58 @@ pub(crate) async fn watch(node: Arc<Node>, tell: watch::Sender<Readiness>) {
                     started = true;
                     tracing::info!("ready");
                 }
-                Readiness::NotReady(why) if started => tracing::warn!(%why, "not ready"),
-                Readiness::NotReady(why) => tracing::debug!(%why, "not ready yet"),
+                Readiness::NotReady(reason) if started => {
+                    tracing::warn!(why = %reason, "not ready")
+                }
+                Readiness::NotReady(reason) => tracing::debug!(why = %reason, "not ready yet"),
             }
         }
         tokio::select! {
             () = node.draining.cancelled() => break,
             _ = topology.changed() => {}
-            changed = catalog.changed() => if changed.is_err() { tokio::time::sleep(LOOK_EVERY).await },
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            changed = catalog.changed() => if changed.is_err() { tokio::time::sleep(CHECK_INTERVAL).await },
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
-    tell.send_replace(Readiness::NotReady("draining".into()));
+    readiness_tx.send_replace(Readiness::NotReady("draining".into()));
 }
 
 /// What readiness depends on.
-struct Seen {
+struct ReadinessInputs {
     configured: bool,
     /// A queue node has told the topology.
-    reached: bool,
-    trouble: Option<String>,
+    queue_reached: bool,
+    queue_error: Option<String>,
     cluster_ms: Option<u64>,
     unix_ms: u64,
 }
 
-impl Seen {
-    fn now(node: &Node, view: &TopologyView) -> Seen {
-        Seen {
+impl ReadinessInputs {
+    fn now(node: &Node, view: &TopologyView) -> ReadinessInputs {
+        ReadinessInputs {
             configured: node.catalog().is_some(),
-            reached: view.shards() > 0,
-            trouble: view.trouble().map(str::to_owned),
+            queue_reached: view.shards() > 0,
+            queue_error: view.connection_error().map(str::to_owned),
             cluster_ms: view.cluster_time_ms(Instant::now()),
             unix_ms: unix_ms(),
         }
     }
 }
 
-fn judge(seen: Seen) -> Readiness {
-    if !seen.configured {
+fn evaluate_readiness(inputs: ReadinessInputs) -> Readiness {
+    if !inputs.configured {
         return Readiness::NotReady("no configuration has come yet".into());
     }
-    if !seen.reached {
-        let why = seen
-            .trouble
+    if !inputs.queue_reached {
+        let reason = inputs
+            .queue_error
             .as_deref()
             .unwrap_or("no queue node has answered yet");
-        return Readiness::NotReady(format!("the queue was not reached yet: {why}"));
+        return Readiness::NotReady(format!("the queue was not reached yet: {reason}"));
     }
-    match seen
+    match inputs
         .cluster_ms
-        .map(|cluster| cluster.abs_diff(seen.unix_ms))
+        .map(|cluster| cluster.abs_diff(inputs.unix_ms))
     {
         Some(skew) if skew > CLOCK_SKEW_MAX_MS => Readiness::NotReady(format!(
             "this machine's clock is {} s from cluster time; set it (NTP), the queue refuses ids from a wrong clock",
@@ -119,29 +121,32 @@ pub(crate) fn unix_ms() -> u64 {
 mod tests {
     use super::*;
 
-    fn said(configured: bool, reached: bool, cluster_ms: Option<u64>) -> String {
+    fn readiness_text(configured: bool, queue_reached: bool, cluster_ms: Option<u64>) -> String {
         let unix_ms = 1_700_000_000_000;
-        match judge(Seen {
+        match evaluate_readiness(ReadinessInputs {
             configured,
-            reached,
-            trouble: None,
+            queue_reached,
+            queue_error: None,
             cluster_ms,
             unix_ms,
         }) {
             Readiness::Ready => "ready".into(),
-            Readiness::NotReady(why) => why,
+            Readiness::NotReady(reason) => reason,
         }
     }
 
     #[test]
-    fn each_reason_is_said() {
-        assert_eq!(said(false, true, None), "no configuration has come yet");
+    fn not_ready_reasons_are_reported() {
         assert_eq!(
-            said(true, false, None),
+            readiness_text(false, true, None),
+            "no configuration has come yet"
+        );
+        assert_eq!(
+            readiness_text(true, false, None),
             "the queue was not reached yet: no queue node has answered yet"
         );
         assert_eq!(
-            said(true, true, None),
+            readiness_text(true, true, None),
             "ready",
             "no leader has said the time yet"
         );
@@ -149,9 +154,9 @@ mod tests {
 
     #[test]
     fn a_clock_more_than_a_minute_off_is_not_ready() {
-        assert_eq!(said(true, true, Some(1_700_000_060_000)), "ready");
+        assert_eq!(readiness_text(true, true, Some(1_700_000_060_000)), "ready");
         let wrong = "this machine's clock is 61 s from cluster time; set it (NTP), the queue refuses ids from a wrong clock";
-        assert_eq!(said(true, true, Some(1_700_000_061_000)), wrong);
-        assert_eq!(said(true, true, Some(1_699_999_939_000)), wrong);
+        assert_eq!(readiness_text(true, true, Some(1_700_000_061_000)), wrong);
+        assert_eq!(readiness_text(true, true, Some(1_699_999_939_000)), wrong);
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use mail::ReversePath;
-use policy::{Admission, Modes, Quota};
+use policy::{Admission, Quota, VerificationModes};
 use resource::{Account, ListenerSettings};
 use smtp::server::{Answer, Output, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,14 +18,14 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use verify::Verification;
 
-use crate::append::Incoming;
-use crate::append_request::Room;
-use crate::block_lists::Listed;
-use crate::client::{Origin, Who};
+use crate::append::IncomingMessage;
+use crate::append_request::RecipientBudget;
+use crate::block_lists::BlockListHit;
+use crate::client::{Origin, PeerInfo};
 use crate::log::Log;
 use crate::node::Node;
 use crate::proxy;
-use crate::quota::Counted;
+use crate::quota::QuotaReservation;
 use crate::tls::{self, NegotiatedTls};
 
 mod checks;
@@ -44,32 +44,32 @@ const LINGER: Duration = Duration::from_secs(2);
 type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// One SMTP session.
-pub(crate) struct Conversation {
+pub(crate) struct SessionDriver {
     node: Arc<Node>,
     socket: Wire,
     tls: Option<NegotiatedTls>,
-    who: Who,
+    peer: PeerInfo,
     /// What is declared of the port that the client came to.
     listener: Arc<ListenerSettings>,
     /// What the client logged in to.
     account: Option<Arc<Account>>,
     /// The same while it proves by SCRAM that it may.
-    proves: Option<Arc<Account>>,
+    pending_account: Option<Arc<Account>>,
     smtp: Session,
     /// What we called ourselves.
     hostname: Arc<str>,
     /// Octets of a message.
     message_bytes_max: u64,
     /// The block lists that have the client; `None`: they were not asked yet.
-    listed: Option<Vec<Listed>>,
+    block_list_hits: Option<Vec<BlockListHit>>,
     transaction: Transaction,
     input: BytesMut,
     /// Replies of one batch go out in one write (RFC 2920 section 3.2).
     output: Vec<u8>,
     /// The client said something.
-    heard: bool,
+    received_input: bool,
     /// The session was told that the node is leaving.
-    leaving: bool,
+    shutdown_notified: bool,
 }
 
 /// What was decided for the present transaction.
@@ -79,35 +79,35 @@ struct Transaction {
     /// What MAIL asked for with MT-PRIORITY; 0 without it.
     priority: i8,
     /// The client may relay.
-    submits: bool,
+    is_submission: bool,
     /// It may do so with this return path, which therefore is not forged.
     owns_return_path: bool,
     /// What its recipients' domains say of verification.
-    modes: Modes,
+    modes: VerificationModes,
     /// Until the content begins.
     verification: Option<Box<Verification>>,
     /// What its sender may send in an hour.
     quota: Option<Quota>,
-    counted: Option<Counted>,
+    quota_reservation: Option<QuotaReservation>,
     /// Of each recipient that was taken.
     admissions: Vec<Admission>,
     /// Its only recipient is a feedback address.
     is_feedback: bool,
-    room: Room,
-    incoming: Option<Incoming>,
+    recipient_budget: RecipientBudget,
+    incoming: Option<IncomingMessage>,
 }
 
 /// How a part of the conversation ended.
-enum Pause {
+enum LoopExit {
     /// It is over.
     Over,
     /// The TLS handshake comes next.
     StartTls,
 }
 
-impl Conversation {
-    pub fn new(node: Arc<Node>, socket: TcpStream, who: Who) -> Conversation {
-        Conversation::with(node, Either::Left(socket), None, who)
+impl SessionDriver {
+    pub fn new(node: Arc<Node>, socket: TcpStream, peer: PeerInfo) -> SessionDriver {
+        SessionDriver::with(node, Either::Left(socket), None, peer)
     }
 
     /// TLS began with the connection.
@@ -115,15 +115,20 @@ impl Conversation {
         node: Arc<Node>,
         socket: Box<TlsStream<TcpStream>>,
         tls: NegotiatedTls,
-        who: Who,
-    ) -> Conversation {
-        Conversation::with(node, Either::Right(socket), Some(tls), who)
+        peer: PeerInfo,
+    ) -> SessionDriver {
+        SessionDriver::with(node, Either::Right(socket), Some(tls), peer)
     }
 
-    fn with(node: Arc<Node>, socket: Wire, tls: Option<NegotiatedTls>, who: Who) -> Conversation {
+    fn with(
+        node: Arc<Node>,
+        socket: Wire,
+        tls: Option<NegotiatedTls>,
+        peer: PeerInfo,
+    ) -> SessionDriver {
         let client = policy::Client {
-            listener: node.listener(&who),
-            address: node.own_address(&who),
+            listener: node.listener(&peer),
+            address: node.own_address(&peer),
             tls: tls.is_some(),
             account: None,
         };
@@ -134,44 +139,44 @@ impl Conversation {
             None => Session::new(config, Instant::now()),
             Some(_) => Session::over_tls(config, Instant::now()),
         };
-        Conversation {
+        SessionDriver {
             node,
             socket,
             tls,
-            who,
+            peer,
             listener: client.listener,
             account: None,
-            proves: None,
+            pending_account: None,
             smtp,
             hostname,
             message_bytes_max,
-            listed: None,
+            block_list_hits: None,
             transaction: Transaction::default(),
             input: BytesMut::new(),
             output: Vec::new(),
-            heard: false,
-            leaving: false,
+            received_input: false,
+            shutdown_notified: false,
         }
     }
 
     /// Talks until one side ends it.
     pub async fn run(mut self) {
-        let client = self.who.client.ip();
+        let client = self.peer.client.ip();
         let ended = loop {
-            match self.talk().await {
+            match self.command_loop().await {
                 // Boxed, as are logins and questions to other servers: they would make the future of every session large.
-                Ok(Pause::StartTls) => match Box::pin(self.secure()).await {
+                Ok(LoopExit::StartTls) => match Box::pin(self.upgrade_to_tls()).await {
                     Ok(secured) => self = secured,
                     Err(error) => {
                         return tracing::info!(%client, %error, "the TLS handshake failed");
                     }
                 },
-                Ok(Pause::Over) => break Ok(()),
+                Ok(LoopExit::Over) => break Ok(()),
                 Err(error) => break Err(error),
             }
         };
         // Balancers and Kubernetes look whether a port is open, and go as they like.
-        let probe = !self.heard || self.who.origin == Origin::Probe;
+        let probe = !self.received_input || self.peer.origin == Origin::Probe;
         if let Err(error) = &ended
             && probe
         {
@@ -189,13 +194,14 @@ impl Conversation {
     }
 
     /// The handshake after STARTTLS. Whatever came in clear and was not obeyed yet is gone (RFC 3207 section 4.2).
-    async fn secure(mut self) -> io::Result<Conversation> {
+    async fn upgrade_to_tls(mut self) -> io::Result<SessionDriver> {
         self.flush().await?;
         self.input.clear();
         let (Some(config), Either::Left(socket)) = (self.node.tls.clone(), self.socket) else {
             return Err(io::Error::other("STARTTLS twice, or without a certificate"));
         };
-        let (stream, facts) = tls::accept(config, socket, self.node.config.handshake).await?;
+        let (stream, facts) =
+            tls::accept(config, socket, self.node.config.handshake_timeout).await?;
         self.socket = Either::Right(stream);
         self.tls = Some(facts);
         self.smtp.answer(Answer::Secured, Instant::now());
@@ -206,7 +212,7 @@ impl Conversation {
     fn client(&self) -> policy::Client {
         policy::Client {
             listener: self.listener.clone(),
-            address: self.node.own_address(&self.who),
+            address: self.node.own_address(&self.peer),
             tls: self.tls.is_some(),
             // A login may still be given up after its password was proved, and does not outlive STARTTLS.
             account: self
@@ -218,12 +224,12 @@ impl Conversation {
 
     fn log(&self) -> Log<'_> {
         Log {
-            who: &self.who,
+            peer: &self.peer,
             detail: self.node.log_addresses(),
         }
     }
 
-    async fn talk(&mut self) -> io::Result<Pause> {
+    async fn command_loop(&mut self) -> io::Result<LoopExit> {
         // One for all waits: moving a timer to a later time takes no lock, while setting and removing one do.
         let mut timer = pin!(sleep_until(Instant::now().into()));
         loop {
@@ -245,16 +251,16 @@ impl Conversation {
                     }
                 }
                 Output::Forget => self.transaction = Transaction::default(),
-                Output::StartTls => return Ok(Pause::StartTls),
+                Output::StartTls => return Ok(LoopExit::StartTls),
                 Output::Close => {
                     self.flush().await?;
                     self.close().await?;
-                    return Ok(Pause::Over);
+                    return Ok(LoopExit::Over);
                 }
                 Output::Wait(until) => {
                     self.flush().await?;
                     if !self.wait(until, timer.as_mut()).await? {
-                        return Ok(Pause::Over);
+                        return Ok(LoopExit::Over);
                     }
                 }
             }
@@ -263,7 +269,11 @@ impl Conversation {
 
     /// Waits for input, the session's deadline, or the node's end; false: the client is gone.
     async fn wait(&mut self, until: Instant, mut timer: Pin<&mut Sleep>) -> io::Result<bool> {
-        let due = self.transaction.incoming.as_ref().and_then(Incoming::due);
+        let due = self
+            .transaction
+            .incoming
+            .as_ref()
+            .and_then(IncomingMessage::flush_deadline);
         let until = due.map_or(until, |due| due.min(until));
         timer.as_mut().reset(until.into());
         self.input.reserve(READ_BYTES);
@@ -276,7 +286,7 @@ impl Conversation {
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
                     Err(error) => return Err(error),
                 }
-                self.hear()?;
+                self.feed_input()?;
             }
             () = timer => {
                 if let Some(incoming) = &mut self.transaction.incoming {
@@ -284,8 +294,8 @@ impl Conversation {
                 }
                 self.smtp.tick(Instant::now());
             }
-            () = self.node.draining.cancelled(), if !self.leaving => {
-                self.leaving = true;
+            () = self.node.draining.cancelled(), if !self.shutdown_notified => {
+                self.shutdown_notified = true;
                 self.smtp.answer(Answer::ShuttingDown, Instant::now());
             }
         }
@@ -293,8 +303,8 @@ impl Conversation {
     }
 
     /// Hands on what was read.
-    fn hear(&mut self) -> io::Result<()> {
-        let first = !std::mem::replace(&mut self.heard, true);
+    fn feed_input(&mut self) -> io::Result<()> {
+        let first = !std::mem::replace(&mut self.received_input, true);
         if first && proxy::begins_header(&self.input) {
             return Err(io::Error::other(proxy::NOT_TRUSTED));
         }
@@ -304,7 +314,7 @@ impl Conversation {
 
     /// Lets the client wait for its greeting, as far as that is declared. Programs that send mail without speaking SMTP do
     /// not wait (RFC 5321 section 3.1 says that clients must); what they say goes to the session, which refuses them.
-    async fn pause(&mut self) -> io::Result<()> {
+    async fn delay_greeting(&mut self) -> io::Result<()> {
         let pause = self.node.settings().greeting_pause;
         if pause.is_zero() {
             return Ok(());
@@ -315,7 +325,7 @@ impl Conversation {
                 if read? == 0 {
                     return Err(io::Error::other("the client left before the greeting"));
                 }
-                self.hear()?;
+                self.feed_input()?;
             }
             () = tokio::time::sleep(pause) => {}
             () = self.node.draining.cancelled() => {}

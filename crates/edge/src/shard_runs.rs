@@ -17,7 +17,7 @@ const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 pub(crate) struct ShardRuns(Arc<Mutex<Option<Run>>>);
 
 struct Run {
-    octet: u8,
+    shard_byte: u8,
     until: Instant,
     messages: u32,
 }
@@ -26,15 +26,15 @@ impl ShardRuns {
     /// The random bits for a message id. Their last octet names the shard, and is replaced by that of the current run.
     pub fn join(&self, random: u128, shards: u32, now: Instant) -> u128 {
         let mut run = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let most = (NEXT_HOP_ITEMS / shards.max(1)).min(RUN_MESSAGES_MAX);
-        run.take_if(|run| run.messages >= most || now >= run.until);
+        let max_messages = (NEXT_HOP_ITEMS / shards.max(1)).min(RUN_MESSAGES_MAX);
+        run.take_if(|run| run.messages >= max_messages || now >= run.until);
         let run = run.get_or_insert(Run {
-            octet: random as u8,
+            shard_byte: random as u8,
             until: now + RUN_TIME_MAX,
             messages: 0,
         });
         run.messages += 1;
-        random & !0xff | u128::from(run.octet)
+        random & !0xff | u128::from(run.shard_byte)
     }
 }
 
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_ends_by_its_count_or_its_time_and_changes_only_the_last_octet() {
+    fn run_ends_by_count_or_time_and_sets_only_last_byte() {
         let (runs, start) = (ShardRuns::default(), Instant::now());
         assert_eq!(runs.join(0xa01, 4, start), 0xa01);
         for _ in 1..RUN_MESSAGES_MAX {
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_no_longer_than_a_shards_part_of_a_next_hop() {
+    fn run_length_is_limited_by_shard_count() {
         for (shards, expected) in [(1, 32), (16, 10), (256, 1)] {
             let (runs, now) = (ShardRuns::default(), Instant::now());
             let in_first = (1..100).filter(|random| runs.join(*random, shards, now) == 1);

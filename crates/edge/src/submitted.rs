@@ -2,19 +2,19 @@
 
 use mail::author::{AuthorError, Authors};
 use mail::header::HeaderSummary;
-use mail::submission::{Missing, Submission, SubmittedHeader};
+use mail::submission::{DefaultFields, Submission, SubmittedHeader};
 use mail::{Envelope, Reply, ReversePath, Ulid};
 
-use crate::append::Incoming;
-use crate::held::{HEADER_BYTES_FREE, Held};
+use crate::append::IncomingMessage;
+use crate::held::{BufferedContent, HEADER_BYTES_FREE};
 
 /// What is done about a message's header.
 #[derive(Debug)]
 pub(crate) enum Header {
     /// It goes on as it comes.
-    AsItIs,
+    Passthrough,
     /// It is being collected. A long one counts against the node's memory.
-    Collecting(Box<SubmittedHeader>, Option<Box<Held>>),
+    Collecting(Box<SubmittedHeader>, Option<Box<BufferedContent>>),
     /// It went on, says this, and names these authors.
     Repaired(HeaderSummary, Result<Authors, AuthorError>),
 }
@@ -29,7 +29,7 @@ impl Header {
         let domain = sender.map(|sender| sender.destination());
         let domain = domain.as_ref().map_or(host, |domain| domain.as_str());
         let id = Ulid::from_parts(unix_millis, rand::random());
-        let header = SubmittedHeader::new(Missing {
+        let header = SubmittedHeader::new(DefaultFields {
             from: sender.map(|sender| format!("<{sender}>")),
             date: mail::time::date(unix_millis),
             message_id: format!("<{id}@{domain}>"),
@@ -38,18 +38,18 @@ impl Header {
     }
 }
 
-impl Incoming {
+impl IncomingMessage {
     /// Takes content.
     pub async fn push(&mut self, content: &[u8]) {
         let Header::Collecting(header, held) = &mut self.header else {
             return self.pass(content).await;
         };
         if let Some(submission) = header.push(content) {
-            return self.go_on(submission).await;
+            return self.forward_repaired(submission).await;
         }
         if header.bytes() > HEADER_BYTES_FREE {
             let held = held.get_or_insert_with(|| Box::new(self.appender.holdable.hold()));
-            if !held.cover(header.bytes()).await {
+            if !held.reserve(header.bytes()).await {
                 self.fail(Reply::no_memory(), "memory");
             }
         }
@@ -60,11 +60,11 @@ impl Incoming {
         &mut self,
         summary: &mut HeaderSummary,
     ) -> Result<Authors, AuthorError> {
-        let mut header = std::mem::replace(&mut self.header, Header::AsItIs);
+        let mut header = std::mem::replace(&mut self.header, Header::Passthrough);
         if let Header::Collecting(open, held) = header {
             drop(held);
-            self.go_on(open.finish()).await;
-            header = std::mem::replace(&mut self.header, Header::AsItIs);
+            self.forward_repaired(open.finish()).await;
+            header = std::mem::replace(&mut self.header, Header::Passthrough);
         }
         let Header::Repaired(read, authors) = header else {
             return Err(AuthorError::Missing);
@@ -73,9 +73,9 @@ impl Incoming {
         authors
     }
 
-    async fn go_on(&mut self, submission: Submission) {
+    async fn forward_repaired(&mut self, submission: Submission) {
         let block = submission.content.get(..submission.header.size);
-        let authors = Authors::of_header(block.unwrap_or_default());
+        let authors = Authors::from_header(block.unwrap_or_default());
         // This releases the header's memory before the next step may wait for some.
         self.header = Header::Repaired(submission.header, authors);
         self.pass(&submission.content).await;

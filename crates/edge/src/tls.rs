@@ -35,26 +35,26 @@ pub(crate) fn server_config(certificates: Arc<Certificates>) -> io::Result<Arc<S
     Ok(Arc::new(config))
 }
 
-/// Shakes hands within `patience`.
+/// Shakes hands within `time_limit`.
 pub(crate) async fn accept(
     config: Arc<ServerConfig>,
     socket: TcpStream,
-    patience: Duration,
+    time_limit: Duration,
 ) -> io::Result<(Box<TlsStream<TcpStream>>, NegotiatedTls)> {
-    let shaken = timeout(patience, TlsAcceptor::from(config).accept(socket)).await;
-    let shaken = shaken.unwrap_or_else(|_| {
-        let text = format!("no TLS handshake within {patience:?}");
+    let handshake = timeout(time_limit, TlsAcceptor::from(config).accept(socket)).await;
+    let handshake = handshake.unwrap_or_else(|_| {
+        let text = format!("no TLS handshake within {time_limit:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     });
-    let stream = shaken.inspect_err(|_| {
+    let stream = handshake.inspect_err(|_| {
         metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);
     })?;
-    let facts = facts(stream.get_ref().1);
+    let facts = negotiated(stream.get_ref().1);
     metrics::counter!("postroad_tls_sessions_total", "version" => facts.version).increment(1);
     Ok((Box::new(stream), facts))
 }
 
-fn facts(connection: &rustls::ServerConnection) -> NegotiatedTls {
+fn negotiated(connection: &rustls::ServerConnection) -> NegotiatedTls {
     let version = match connection.protocol_version() {
         Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2",
         Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3",

@@ -61,16 +61,19 @@ impl Filter {
 }
 
 /// An address or Message-ID without the white space and angle brackets around it.
-pub fn bare(text: &str) -> &str {
+pub fn trim_angle_brackets(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_ascii_whitespace() || c == '<' || c == '>')
 }
 
 fn same(a: &str, b: &str) -> bool {
-    bare(a).eq_ignore_ascii_case(bare(b))
+    trim_angle_brackets(a).eq_ignore_ascii_case(trim_angle_brackets(b))
 }
 
 fn covers(pattern: &str, address: &str) -> bool {
-    match (bare(pattern).strip_prefix('@'), address.rsplit_once('@')) {
+    match (
+        trim_angle_brackets(pattern).strip_prefix('@'),
+        address.rsplit_once('@'),
+    ) {
         (Some(wanted), Some((_, domain))) => same(wanted, domain),
         _ => same(pattern, address),
     }
@@ -82,7 +85,7 @@ mod tests {
     use crate::event::Gap;
 
     #[test]
-    fn each_condition_counts_and_a_gap_matches_by_time_alone() {
+    fn filter_checks_each_condition_and_gaps_match_by_time() {
         let event = Event {
             time_ms: 50,
             recipient: "Bob@else.example".into(),

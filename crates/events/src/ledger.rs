@@ -17,7 +17,7 @@ pub struct Ledger {
 
 impl Ledger {
     /// Takes the next event. Fails if it does not fit those before it.
-    pub fn follow(&mut self, event: &Event) -> Result<(), String> {
+    pub fn apply(&mut self, event: &Event) -> Result<(), String> {
         let item = (event.message, event.item);
         let corrects = event.attempt().is_some_and(|attempt| attempt.corrects);
         let open = self.open.entry(item).or_default();

@@ -14,7 +14,9 @@ mod schema;
 pub mod varint;
 
 pub use event::{Acceptance, Attempt, Detail, Event, EventId, Feedback, Gap, Kind, Reason};
-pub use filter::{Filter, bare};
+pub use filter::{Filter, trim_angle_brackets};
 pub use ledger::Ledger;
 pub use redirect::note_redirect;
-pub use report::{Counter, Counts, Dimension, Latency, Part, ReportQuery, Table};
+pub use report::{
+    Counter, Counts, Dimension, DomainPartition, LatencyHistogram, ReportQuery, Table,
+};

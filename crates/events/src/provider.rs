@@ -1,7 +1,7 @@
 //! The id under which a next hop knows a message, taken from its reply.
 
 use crate::event::Attempt;
-use crate::filter::bare;
+use crate::filter::trim_angle_brackets;
 
 /// Octets of an id that follows a plain "Ok" at least: anything shorter is a word or a timestamp.
 const UNLABELLED_ID_MIN: usize = 32;
@@ -38,7 +38,7 @@ impl Attempt {
             .find(|pair| pair[0].starts_with('<') && pair[1].starts_with("Hostname="));
         labelled
             .or(submitted.map(|pair| pair[0]))
-            .map(bare)
+            .map(trim_angle_brackets)
             .filter(|id| !id.is_empty())
     }
 }

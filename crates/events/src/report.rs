@@ -1,7 +1,7 @@
 //! Reports: events counted by domain, tenant, class and time.
 //!
 //! An exact top k over several nodes needs all rows of each node: ask each with `top: 0`, [`Table::merge`] the answers, then
-//! [`Table::keep_top`]. If a node has too many rows for one answer, do that for each half of [`Part::split`] and merge the
+//! [`Table::keep_top`]. If a node has too many rows for one answer, do that for each half of [`DomainPartition::split`] and merge the
 //! results. Parts share no row, so each may be cut to its own top k.
 
 mod counts;
@@ -10,7 +10,7 @@ mod table;
 use std::fmt;
 use std::str::FromStr;
 
-pub use counts::{Counter, Counts, Latency};
+pub use counts::{Counter, Counts, LatencyHistogram};
 pub use table::Table;
 
 /// What the rows of a report are grouped by.
@@ -90,14 +90,14 @@ pub struct ReportQuery {
 
 /// The recipient domains whose hash is `index` modulo 2 to the power of `depth`. The default is all domains.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Part {
+pub struct DomainPartition {
     /// How often the whole was split.
     pub depth: u32,
     /// Which of the resulting parts this is.
     pub index: u32,
 }
 
-impl Part {
+impl DomainPartition {
     /// Splits at most. Each part costs a pass over the rollups, and 64 parts hold millions of rows.
     pub const DEPTH_MAX: u32 = 6;
 

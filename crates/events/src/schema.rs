@@ -10,20 +10,20 @@ use crate::event::{Detail, Event, Reason};
 impl Serialize for Event {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("id", &Shown(self.id))?;
+        map.serialize_entry("id", &DisplayAsString(self.id))?;
         map.serialize_entry("kind", self.kind.as_str())?;
         map.serialize_entry("time", &time(self.time_ms))?;
         if !matches!(self.detail, Detail::Gap(_)) {
             map.serialize_entry("final", &self.kind.is_final())?;
-            map.serialize_entry("message", &Shown(self.message))?;
+            map.serialize_entry("message", &DisplayAsString(self.message))?;
             map.serialize_entry("item", &self.item)?;
-            map.serialize_entry("message_id", &text(&self.message_id))?;
+            map.serialize_entry("message_id", &non_empty(&self.message_id))?;
             map.serialize_entry("recipient", &*self.recipient)?;
             map.serialize_entry("sender", &*self.sender)?;
             map.serialize_entry("tenant", &*self.tenant)?;
             map.serialize_entry("class", &*self.class)?;
             map.serialize_entry("accepted_at", &time(self.accepted_ms))?;
-            map.serialize_entry("node", &text(&self.node))?;
+            map.serialize_entry("node", &non_empty(&self.node))?;
         }
         let name = match self.detail {
             Detail::None => return map.end(),
@@ -44,24 +44,24 @@ impl Serialize for Detail {
         match self {
             Detail::None => {}
             Detail::Action { actor, reason } => {
-                map.serialize_entry("actor", &text(actor))?;
-                map.serialize_entry("reason", &text(reason))?;
+                map.serialize_entry("actor", &non_empty(actor))?;
+                map.serialize_entry("reason", &non_empty(reason))?;
             }
             Detail::Acceptance(it) => {
                 map.serialize_entry("size", &it.size)?;
-                map.serialize_entry("client_address", &text(&it.client_address))?;
-                map.serialize_entry("principal", &text(&it.principal))?;
-                map.serialize_entry("listener", &text(&it.listener))?;
-                map.serialize_entry("tls", &text(&it.tls))?;
+                map.serialize_entry("client_address", &non_empty(&it.client_address))?;
+                map.serialize_entry("principal", &non_empty(&it.principal))?;
+                map.serialize_entry("listener", &non_empty(&it.listener))?;
+                map.serialize_entry("tls", &non_empty(&it.tls))?;
                 map.serialize_entry("is_report", &it.is_report)?;
             }
             Detail::Attempt(it) => {
                 map.serialize_entry("number", &it.number)?;
-                map.serialize_entry("host", &text(&it.host))?;
-                map.serialize_entry("address", &text(&it.address))?;
-                map.serialize_entry("tls", &text(&it.tls))?;
+                map.serialize_entry("host", &non_empty(&it.host))?;
+                map.serialize_entry("address", &non_empty(&it.address))?;
+                map.serialize_entry("tls", &non_empty(&it.tls))?;
                 map.serialize_entry("code", &(it.code != 0).then_some(it.code))?;
-                map.serialize_entry("enhanced", &text(&it.enhanced))?;
+                map.serialize_entry("enhanced", &non_empty(&it.enhanced))?;
                 map.serialize_entry("text", &*it.text)?;
                 map.serialize_entry("reason", &it.reason.map(Reason::as_str))?;
                 map.serialize_entry("smart_host", &it.smart_host)?;
@@ -72,8 +72,8 @@ impl Serialize for Detail {
                 map.serialize_entry("corrects", &it.corrects)?;
             }
             Detail::Feedback(it) => {
-                map.serialize_entry("reporter", &text(&it.reporter))?;
-                map.serialize_entry("status", &text(&it.status))?;
+                map.serialize_entry("reporter", &non_empty(&it.reporter))?;
+                map.serialize_entry("status", &non_empty(&it.status))?;
                 map.serialize_entry("text", &*it.text)?;
                 map.serialize_entry("reason", &it.reason.map(Reason::as_str))?;
             }
@@ -87,9 +87,9 @@ impl Serialize for Detail {
     }
 }
 
-struct Shown<T>(T);
+struct DisplayAsString<T>(T);
 
-impl<T: Display> Serialize for Shown<T> {
+impl<T: Display> Serialize for DisplayAsString<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&self.0)
     }
@@ -103,7 +103,7 @@ impl Serialize for Time {
     }
 }
 
-fn text(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 

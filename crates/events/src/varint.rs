@@ -27,9 +27,9 @@ impl<'a> Reader<'a> {
     pub fn number(&mut self) -> Option<u64> {
         let (mut number, mut shift) = (0, 0);
         while shift < u64::BITS {
-            let octet = *self.0.split_off_first()?;
-            number |= u64::from(octet & 0x7f) << shift;
-            if octet < 0x80 {
+            let byte = *self.0.split_off_first()?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
                 return Some(number);
             }
             shift += 7;
@@ -39,7 +39,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a number that must fit into a narrower type.
     #[inline]
-    pub fn narrow<T: TryFrom<u64>>(&mut self) -> Option<T> {
+    pub fn number_as<T: TryFrom<u64>>(&mut self) -> Option<T> {
         self.number()?.try_into().ok()
     }
 
@@ -52,7 +52,7 @@ impl<'a> Reader<'a> {
     /// Reads what [`put_bytes`] wrote.
     #[inline]
     pub fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length: usize = self.narrow()?;
+        let length: usize = self.number_as()?;
         self.0.split_off(..length)
     }
 

@@ -7,10 +7,10 @@ use mail::feedback::{PREFIX, TOKEN_CHARS, token};
 use mail::{Mailbox, Ulid};
 
 /// Octets of the HMAC. Each guess costs an SMTP transaction and gets no answer, so 80 bits are plenty.
-const MAC_OCTETS: usize = 10;
+const MAC_BYTES: usize = 10;
 /// Octets of the sender's tag: what the address has room for.
-const TAG_OCTETS: usize = 7;
-const _: () = assert!((16 + 2 + TAG_OCTETS + MAC_OCTETS) * 8 == TOKEN_CHARS * 5);
+const TAG_BYTES: usize = 7;
+const _: () = assert!((16 + 2 + TAG_BYTES + MAC_BYTES) * 8 == TOKEN_CHARS * 5);
 
 /// A day in ms.
 pub(crate) const DAY_MS: u64 = 86_400_000;
@@ -22,10 +22,10 @@ pub(crate) struct Key(hmac::Key);
 
 /// What a verified address says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Reference {
+pub(crate) struct ReturnPathPayload {
     pub(crate) message: Ulid,
     pub(crate) item: u32,
-    sender_tag: [u8; TAG_OCTETS],
+    sender_tag: [u8; TAG_BYTES],
 }
 
 impl Key {
@@ -41,25 +41,25 @@ impl Key {
         (message, item): (Ulid, u32),
         sender: &Mailbox,
     ) -> Option<Mailbox> {
-        let mut octets = message.0.to_be_bytes().to_vec();
-        octets.extend(u16::try_from(item).ok()?.to_be_bytes());
-        octets.extend(self.sender_tag(message, sender));
-        let mac = self.address_mac(tenant, domain, &octets);
-        octets.extend(mac);
-        let token = BASE32_NOPAD.encode(&octets).to_ascii_lowercase();
+        let mut bytes = message.0.to_be_bytes().to_vec();
+        bytes.extend(u16::try_from(item).ok()?.to_be_bytes());
+        bytes.extend(self.sender_tag(message, sender));
+        let mac = self.address_mac(tenant, domain, &bytes);
+        bytes.extend(mac);
+        let token = BASE32_NOPAD.encode(&bytes).to_ascii_lowercase();
         Mailbox::parse(&format!("{PREFIX}{token}@{domain}"), false).ok()
     }
 
     /// `None` unless this key signed the address for this tenant.
-    pub(crate) fn verify(&self, tenant: &str, address: &Mailbox) -> Option<Reference> {
+    pub(crate) fn verify(&self, tenant: &str, address: &Mailbox) -> Option<ReturnPathPayload> {
         let token = token(address)?.to_ascii_uppercase();
-        let octets = BASE32_NOPAD.decode(token.as_bytes()).ok()?;
-        let (signed, mac) = octets.split_last_chunk::<MAC_OCTETS>()?;
+        let bytes = BASE32_NOPAD.decode(token.as_bytes()).ok()?;
+        let (signed, mac) = bytes.split_last_chunk::<MAC_BYTES>()?;
         let expected = self.address_mac(tenant, address.destination().as_str(), signed);
         verify_slices_are_equal(mac, &expected).ok()?;
         let (message, rest) = signed.split_first_chunk::<16>()?;
         let (item, sender_tag) = rest.split_first_chunk::<2>()?;
-        Some(Reference {
+        Some(ReturnPathPayload {
             message: Ulid(u128::from_be_bytes(*message)),
             item: u16::from_be_bytes(*item).into(),
             sender_tag: sender_tag.try_into().ok()?,
@@ -67,17 +67,17 @@ impl Key {
     }
 
     /// Whether the signed return path replaced this address.
-    pub(crate) fn is_sender(&self, reference: Reference, candidate: &Mailbox) -> bool {
+    pub(crate) fn is_sender(&self, reference: ReturnPathPayload, candidate: &Mailbox) -> bool {
         let tag = self.sender_tag(reference.message, candidate);
         verify_slices_are_equal(&tag, &reference.sender_tag).is_ok()
     }
 
-    fn sender_tag(&self, message: Ulid, sender: &Mailbox) -> [u8; TAG_OCTETS] {
+    fn sender_tag(&self, message: Ulid, sender: &Mailbox) -> [u8; TAG_BYTES] {
         let sender = sender.to_string().to_ascii_lowercase();
         self.mac(&[b"sender", &message.0.to_be_bytes(), sender.as_bytes()])
     }
 
-    fn address_mac(&self, tenant: &str, domain: &str, signed: &[u8]) -> [u8; MAC_OCTETS] {
+    fn address_mac(&self, tenant: &str, domain: &str, signed: &[u8]) -> [u8; MAC_BYTES] {
         self.mac(&[b"address", tenant.as_bytes(), domain.as_bytes(), signed])
     }
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn every_character_the_tenant_and_the_key_count() {
+    fn verify_rejects_changed_address_tenant_or_key() {
         let key = Key::new(b"key");
         for (at, old) in SIGNED.char_indices().filter(|(_, c)| c.is_alphanumeric()) {
             let mut changed = SIGNED.to_owned();

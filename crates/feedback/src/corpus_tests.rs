@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::matching_tests::{events, reason};
 
 /// The share of reports that must give exactly the expected events, in percent.
-const RIGHT_PERCENT_MIN: usize = 92;
+const CORRECT_PERCENT_MIN: usize = 92;
 
 /// What a report should lead to.
 struct Expected {
@@ -60,7 +60,7 @@ impl Expected {
 }
 
 #[test]
-fn real_reports_give_the_right_events_and_suppress_no_valid_address() {
+fn corpus_yields_expected_events_and_no_false_suppression() {
     let Some(archive) = public_suites::path("bounces/bounces.tar.xz") else {
         return;
     };
@@ -117,5 +117,5 @@ fn real_reports_give_the_right_events_and_suppress_no_valid_address() {
     println!("{recognized} of {unknown} unknown recipients count towards suppression");
     wrongly_suppressed.dedup();
     assert_eq!(wrongly_suppressed, [""; 0]);
-    assert!(100 * right.min(right_beside_another) >= RIGHT_PERCENT_MIN * total);
+    assert!(100 * right.min(right_beside_another) >= CORRECT_PERCENT_MIN * total);
 }

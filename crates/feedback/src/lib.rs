@@ -16,5 +16,5 @@ mod report;
 mod return_paths;
 
 pub use receive::{Disposition, Incoming};
-pub use report::REPORT_OCTETS_MAX;
+pub use report::REPORT_BYTES_MAX;
 pub use return_paths::ReturnPaths;

@@ -4,7 +4,7 @@ use events::{Detail, Event, Kind, Reason};
 use mail::Mailbox;
 use mail::feedback::return_path_field;
 
-use crate::original::Original;
+use crate::original::OriginalItem;
 use crate::report::Report;
 
 const DAEMON: &str = "From: MAILER-DAEMON@gate.else.example\nSubject: Returned mail\n";
@@ -16,7 +16,7 @@ pub(crate) fn events(report: &[u8], recipients: &[String]) -> Vec<Event> {
         recipient: recipient.as_str().into(),
         ..Event::default()
     });
-    Original::new(accepted.collect(), 0).events(&Report::parse(report))
+    OriginalItem::new(accepted.collect(), 0).events(&Report::parse(report))
 }
 
 pub(crate) fn reason(event: &Event) -> Option<Reason> {
@@ -54,7 +54,7 @@ fn check(header: &str, table: &[(&str, &str)]) {
 }
 
 #[test]
-fn the_diagnostic_outweighs_the_status() {
+fn diagnostic_takes_precedence_over_status() {
     for (status, diagnostic, expected) in [
         ("5.1.1", "550 5.7.1 IP address blacklisted", "reputation"),
         (
@@ -148,7 +148,7 @@ fn broken_status_fields_lose_no_recipient() {
 }
 
 #[test]
-fn each_recipient_in_free_text_gets_the_diagnostic_beside_it() {
+fn free_text_recipients_get_adjacent_diagnostic() {
     check(
         DAEMON,
         &[
@@ -231,7 +231,7 @@ fn free_text_that_may_be_about_a_valid_address_does_not_suppress() {
 }
 
 #[test]
-fn a_bounce_that_names_nobody_counts_only_for_a_sole_recipient() {
+fn bounce_without_address_matches_only_sole_recipient() {
     let report = format!("{DAEMON}\nYour message could not be delivered: user unknown.\n");
     assert_eq!(outcome(&report, &["bob"]), "bob=other");
     assert_eq!(outcome(&report, &["bob", "carol"]), "");
@@ -263,7 +263,7 @@ fn automatic_replies_and_delays_make_no_event() {
 }
 
 #[test]
-fn both_complaint_formats_of_outlook_name_the_message() {
+fn both_outlook_complaint_formats_identify_the_message() {
     let signed = Mailbox::parse("pr1-token@bounces.shop.example", false).unwrap();
     let field = return_path_field(&signed).replace('\r', "");
     assert!(!field.contains('@'));

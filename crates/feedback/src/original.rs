@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use events::{Detail, Event, Feedback, Kind};
 use mail::Mailbox;
 
-use crate::redaction::may_stand_for;
-use crate::report::{Bounce, Complaint, Failure, Report, doubt};
+use crate::redaction::may_be_redaction_of;
+use crate::report::{Bounce, Complaint, Failure, Report, exempt_from_suppression};
 
 /// The events that show who got a message. `Accepted` counts, because a bounce can overtake the result of the attempt.
 pub(crate) const KINDS: [Kind; 5] = [
@@ -19,7 +19,7 @@ pub(crate) const KINDS: [Kind; 5] = [
 
 /// What the history knows of an item.
 #[derive(Default)]
-pub(crate) struct Original {
+pub(crate) struct OriginalItem {
     /// The envelope sender; `None` if the history does not have the item.
     pub(crate) sender: Option<Mailbox>,
     /// The last event of each recipient who may have got the message, by lower-case address.
@@ -28,10 +28,10 @@ pub(crate) struct Original {
     is_complete: bool,
 }
 
-impl Original {
+impl OriginalItem {
     /// `history`: the events of the message, oldest first.
-    pub(crate) fn new(history: Vec<Event>, item: u32) -> Original {
-        let mut original = Original::default();
+    pub(crate) fn new(history: Vec<Event>, item: u32) -> OriginalItem {
+        let mut original = OriginalItem::default();
         for event in history {
             if event.item != item || !KINDS.contains(&event.kind) {
                 continue;
@@ -71,7 +71,7 @@ impl Original {
         }
         // The sole recipient complained, unless the report names somebody else.
         let sole = self.recipients.iter();
-        sole.filter(|(address, _)| named().all(|one| may_stand_for(one, address)))
+        sole.filter(|(address, _)| named().all(|one| may_be_redaction_of(one, address)))
             .map(|(_, last)| last)
             .collect()
     }
@@ -110,7 +110,7 @@ impl Original {
         }
         let last = self.find(failure.original.as_ref()?)?;
         // An alias must not be suppressed because one of its members is unknown.
-        doubt(&mut detail);
+        exempt_from_suppression(&mut detail);
         Some(event(last, Kind::LateBounce, detail))
     }
 
@@ -160,7 +160,7 @@ mod tests {
                 .recipient
                 .replace("else.example", detail.reason.map_or("", Reason::as_str))
         };
-        Original::new(history.into(), item)
+        OriginalItem::new(history.into(), item)
             .events(report)
             .into_iter()
             .map(show)

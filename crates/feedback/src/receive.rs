@@ -7,18 +7,18 @@ use mail::Mailbox;
 use mail::feedback::token;
 use proto::QueueClient;
 use proto::client::{CallError, HISTORY_EVENTS_MAX};
-use resource::{Catalog, Reach};
+use resource::{Catalog, RecipientDisposition};
 
-use crate::address::{Key, Reference, VALID_MS};
-use crate::original::{KINDS, Original};
+use crate::address::{Key, ReturnPathPayload, VALID_MS};
+use crate::original::{KINDS, OriginalItem};
 use crate::record;
-use crate::report::{Report, mentioned};
+use crate::report::{Report, mentioned_addresses};
 use crate::return_paths::ReturnPaths;
 
 /// The history is written in the background, so it may not have a message that is younger than this yet; ms.
 const HISTORY_LAG_MS: u64 = 60_000;
 /// Pauses before the searches for such a message, ms. After the last search the report is deferred.
-const SEARCH_PAUSES_MS: [u64; 4] = [0, 200, 800, 2_000];
+const LOOKUP_DELAYS_MS: [u64; 4] = [0, 200, 800, 2_000];
 
 /// A queued message to a feedback address.
 pub struct Incoming<'a> {
@@ -26,7 +26,7 @@ pub struct Incoming<'a> {
     pub recipient: &'a Mailbox,
     /// The tenant of the recipient's domain.
     pub tenant: &'a str,
-    /// The message, or at least its first [`crate::REPORT_OCTETS_MAX`] octets.
+    /// The message, or at least its first [`crate::REPORT_BYTES_MAX`] octets.
     pub content: &'a [u8],
     /// Cluster time, ms since the Unix epoch.
     pub now_ms: u64,
@@ -44,18 +44,18 @@ pub enum Disposition {
 }
 
 /// Why a message is discarded: the label of the metric, and the explanation.
-type Discard = (&'static str, &'static str);
+type DiscardReason = (&'static str, &'static str);
 
-const FORGED: Discard = (
+const FORGED: DiscardReason = (
     "forged",
     "discarded: it has no return path that this relay signed",
 );
-const NO_COMPLAINT: Discard = (
+const NO_COMPLAINT: DiscardReason = (
     "no_complaint",
     "discarded: this address takes only complaints",
 );
-const EXPIRED: Discard = ("expired", "discarded: the signed return path has expired");
-const SENDER_UNKNOWN: Discard = (
+const EXPIRED: DiscardReason = ("expired", "discarded: the signed return path has expired");
+const SENDER_UNKNOWN: DiscardReason = (
     "sender_unknown",
     "discarded: the history does not have the original message, and the report does not quote its sender",
 );
@@ -74,11 +74,11 @@ impl ReturnPaths {
         let key = self.key(queue).await?;
         let (reference, report) = match authenticate(key, incoming) {
             Ok(found) => found,
-            Err(why) => return Ok(discard(why)),
+            Err(reason) => return Ok(discard(reason)),
         };
         let original = match catalog.events().days {
-            0 => Original::default(),
-            _ => look_up(queue, reference, incoming).await?,
+            0 => OriginalItem::default(),
+            _ => look_up_original(queue, reference, incoming).await?,
         };
         let mut outcome = match report {
             Report::Other => "other",
@@ -93,7 +93,7 @@ impl ReturnPaths {
                 Kind::Complained => !is_redirected(catalog, &event.recipient),
                 _ => suppression::rule_covers(catalog, &event.recipient),
             };
-            match record::once(queue, event, settings).await {
+            match record::record_once(queue, event, settings).await {
                 Ok(true) => {
                     metrics::counter!("postroad_feedback_events_total", "kind" => kind)
                         .increment(1);
@@ -114,30 +114,37 @@ impl ReturnPaths {
             (&report, outcome),
             (Report::Complaint(_), "recorded" | "repeated")
         ) {
-            count(outcome);
+            count_outcome(outcome);
             return Ok(Disposition::Consume("recorded as a complaint"));
         }
         let quoted = || {
-            mentioned(incoming.content)
+            mentioned_addresses(incoming.content)
                 .into_iter()
                 .find(|one| key.is_sender(reference, one))
         };
         let Some(sender) = original.sender.or_else(quoted) else {
             return Ok(discard(SENDER_UNKNOWN));
         };
-        count(outcome);
+        count_outcome(outcome);
         Ok(Disposition::Forward(sender))
     }
 }
 
 /// A complaint about redirected mail comes from whoever got it, not from its recipient.
 fn is_redirected(catalog: &Catalog, recipient: &str) -> bool {
-    Mailbox::parse(recipient, true)
-        .is_ok_and(|mailbox| matches!(catalog.reach(&mailbox), Reach::Redirected(_)))
+    Mailbox::parse(recipient, true).is_ok_and(|mailbox| {
+        matches!(
+            catalog.recipient_disposition(&mailbox),
+            RecipientDisposition::Redirected(_)
+        )
+    })
 }
 
 /// Mail to a forged return path is not even parsed.
-fn authenticate(key: &Key, incoming: &Incoming<'_>) -> Result<(Reference, Report), Discard> {
+fn authenticate(
+    key: &Key,
+    incoming: &Incoming<'_>,
+) -> Result<(ReturnPathPayload, Report), DiscardReason> {
     let verify = |address: &Mailbox| key.verify(incoming.tenant, address);
     let (reference, report) = if token(incoming.recipient).is_some() {
         (
@@ -161,11 +168,11 @@ fn authenticate(key: &Key, incoming: &Incoming<'_>) -> Result<(Reference, Report
     Ok((reference, report))
 }
 
-async fn look_up(
+async fn look_up_original(
     queue: &QueueClient,
-    reference: Reference,
+    reference: ReturnPathPayload,
     incoming: &Incoming<'_>,
-) -> Result<Original, String> {
+) -> Result<OriginalItem, String> {
     let filter = Filter {
         message: Some(reference.message),
         tenant: Some(incoming.tenant.to_owned()),
@@ -173,12 +180,12 @@ async fn look_up(
         ..Filter::default()
     };
     let is_old = incoming.now_ms > reference.message.timestamp_ms() + HISTORY_LAG_MS;
-    for pause in SEARCH_PAUSES_MS {
+    for pause in LOOKUP_DELAYS_MS {
         tokio::time::sleep(Duration::from_millis(pause)).await;
         let original = match queue.history().find(&filter, HISTORY_EVENTS_MAX).await {
-            Ok(events) => Original::new(events, reference.item),
+            Ok(events) => OriginalItem::new(events, reference.item),
             // The queue nodes keep no history.
-            Err(CallError::Declined { .. }) => return Ok(Original::default()),
+            Err(CallError::Declined { .. }) => return Ok(OriginalItem::default()),
             Err(error) => return Err(format!("the history cannot be searched: {error}")),
         };
         if original.sender.is_some() || is_old {
@@ -191,12 +198,12 @@ async fn look_up(
     ))
 }
 
-fn discard((outcome, text): Discard) -> Disposition {
-    count(outcome);
+fn discard((outcome, text): DiscardReason) -> Disposition {
+    count_outcome(outcome);
     Disposition::Consume(text)
 }
 
-fn count(outcome: &'static str) {
+fn count_outcome(outcome: &'static str) {
     metrics::counter!("postroad_feedback_messages_total", "outcome" => outcome).increment(1);
 }
 

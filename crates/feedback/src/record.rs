@@ -7,21 +7,22 @@
 use bytes::Bytes;
 use events::{Event, EventId};
 use mail::Digest;
-use proto::client::{CallError, Written};
+use proto::client::{CallError, WriteOutcome};
 use proto::{QueueClient, v1};
 use resource::SuppressionSettings;
 
 use crate::address::{DAY_MS, VALID_MS};
 
 /// Returns whether the event is new.
-pub(crate) async fn once(
+pub(crate) async fn record_once(
     queue: &QueueClient,
     mut event: Event,
     settings: SuppressionSettings,
 ) -> Result<bool, CallError> {
     let records = queue.records();
     let shard = queue.view().shard_of(event.message);
-    let recipient = u128::from_be_bytes(Digest::of(event.recipient.to_lowercase().as_bytes()).0);
+    let recipient =
+        u128::from_be_bytes(Digest::compute(event.recipient.to_lowercase().as_bytes()).0);
     let key = format!(
         "feedback/{}/{}/{}/{recipient:032x}",
         event.tenant, event.message, event.kind
@@ -43,7 +44,7 @@ pub(crate) async fn once(
         let written = records
             .write(shard, vec![marker.clone()], vec![event.clone()])
             .await?;
-        is_new = written != Written::Conflict;
+        is_new = written != WriteOutcome::Conflict;
         found = records
             .get(shard, vec![marker.key.clone()])
             .await?

@@ -14,7 +14,7 @@ const PLACEHOLDERS: [&str; 7] = [
 const DIGEST_CHARS_MIN: usize = 20;
 
 /// Whether `named` can be a redacted form of `recipient`. Both are in lower case.
-pub(crate) fn may_stand_for(named: &str, recipient: &str) -> bool {
+pub(crate) fn may_be_redaction_of(named: &str, recipient: &str) -> bool {
     let Some((local, domain)) = named.rsplit_once('@') else {
         // No address at all, as in `redacted`.
         return true;
@@ -79,7 +79,7 @@ mod tests {
             ("eve@else..example", false),
         ] {
             assert_eq!(
-                may_stand_for(named, "bob@else.example"),
+                may_be_redaction_of(named, "bob@else.example"),
                 expected,
                 "{named}"
             );

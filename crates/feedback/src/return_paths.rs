@@ -22,7 +22,7 @@ const KEY_SHARD: u32 = 0;
 /// How long mail waits for the key, with its connection open.
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// After a failure, mail does not wait for the key again for this long.
-const KEY_PAUSE: Duration = Duration::from_secs(60);
+const KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Older mail keeps its sender, because the address would expire while next hops still retry; ms.
 const AGE_MS_MAX: u64 = VALID_MS - 7 * DAY_MS;
 
@@ -75,7 +75,7 @@ impl ReturnPaths {
         }
         let mut failure = self.failure.lock().await;
         if let Some((at, text)) = &*failure
-            && at.elapsed() < KEY_PAUSE
+            && at.elapsed() < KEY_RETRY_DELAY
         {
             return Err(text.clone());
         }

@@ -86,7 +86,7 @@ pub trait Reviewer: Send + Sync {
 }
 
 /// A right that a caller claims to have.
-pub struct Claim {
+pub struct AccessRequest {
     pub token: String,
     pub verb: Verb,
     pub relay: Relay,
@@ -109,16 +109,16 @@ impl Access {
     }
 
     /// The user, if the claim holds.
-    pub async fn check(&self, claim: &Claim) -> Result<User, Status> {
+    pub async fn check(&self, claim: &AccessRequest) -> Result<User, Status> {
         let token = digest(&SHA256, claim.token.as_bytes()).as_ref().to_vec();
         let key = (token, claim.verb, claim.relay.clone());
         let cell = self.grants.cell(key, Instant::now());
         let user = cell.get_or_try_init(|| self.review(claim));
-        crate::in_time(user).await.cloned()
+        crate::with_api_timeout(user).await.cloned()
     }
 
-    async fn review(&self, claim: &Claim) -> Result<User, Status> {
-        let Claim { token, verb, relay } = claim;
+    async fn review(&self, claim: &AccessRequest) -> Result<User, Status> {
+        let AccessRequest { token, verb, relay } = claim;
         let _permit = self.reviews.acquire().await;
         let Some(user) = self.reviewer.authenticate(token).await? else {
             return Err(Status::unauthenticated(
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_relay_is_two_kubernetes_names() {
+    fn relay_parse_requires_valid_namespace_and_name() {
         assert_eq!(
             Relay::parse("mail/eu-1.out", None).unwrap().name,
             "eu-1.out"
@@ -165,10 +165,10 @@ mod tests {
 
     /// An API server that counts reviews and never answers.
     #[derive(Default)]
-    struct Busy(AtomicUsize);
+    struct UnresponsiveReviewer(AtomicUsize);
 
     #[async_trait]
-    impl Reviewer for Busy {
+    impl Reviewer for UnresponsiveReviewer {
         async fn authenticate(&self, _: &str) -> Result<Option<User>, Status> {
             self.0.fetch_add(1, Ordering::Relaxed);
             std::future::pending().await
@@ -180,11 +180,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn invented_tokens_cause_only_a_few_reviews_at_once() {
-        let server = Arc::new(Busy::default());
+    async fn concurrent_reviews_are_limited() {
+        let server = Arc::new(UnresponsiveReviewer::default());
         let access = Access::new(server.clone(), crate::CACHE_TTL);
-        let claims: Vec<Claim> = (0..REVIEWS_MAX + 8)
-            .map(|n| Claim {
+        let claims: Vec<AccessRequest> = (0..REVIEWS_MAX + 8)
+            .map(|n| AccessRequest {
                 token: n.to_string(),
                 verb: Verb::Get,
                 relay: Relay::parse("mail/postroad", None).unwrap(),

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use proto::client::{Gateway, explain};
+use proto::client::{Gateway, describe_status};
 use proto::identity::TENANT_HEADER;
 use proto::tls::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
@@ -18,16 +18,16 @@ use tonic::server::ServerStreamingService;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::Config;
-use crate::access::{Access, Claim, Relay, User, Verb};
+use crate::access::{Access, AccessRequest, Relay, User, Verb};
 use crate::cache::Cache;
-use crate::codec::Raw;
+use crate::codec::RawCodec;
 use crate::methods::{self, Prepare};
 use crate::upstream::Upstream;
 
 /// The largest request, in bytes. An action on 1,000 items, the most that a node takes, has about 25 KiB.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 /// Octets of an answer at most: the largest search of the history fits.
-const ANSWER_BYTES_MAX: usize = 6 * MESSAGE_BYTES_MAX;
+const RESPONSE_BYTES_MAX: usize = 6 * MESSAGE_BYTES_MAX;
 /// Identifies a token. The API server's audit log says who created a ServiceAccount token with this id.
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
@@ -72,7 +72,7 @@ impl Forwarder {
             .headers
             .contains_key(TENANT_HEADER)
             .then(|| header(head, TENANT_HEADER));
-        let claim = Claim {
+        let claim = AccessRequest {
             token: token.to_owned(),
             verb,
             relay: Relay::parse(header(head, Gateway::RELAY_HEADER), tenant)?,
@@ -80,7 +80,7 @@ impl Forwarder {
         let user = self.0.access.check(&claim).await?;
         let cell = self.0.upstreams.cell(claim.relay.clone(), Instant::now());
         let upstream = cell.get_or_try_init(|| self.connect(&claim.relay));
-        let upstream = crate::in_time(upstream).await?.clone();
+        let upstream = crate::with_api_timeout(upstream).await?.clone();
         Ok(Call {
             shared: self.0.clone(),
             node: header(head, Gateway::NODE_HEADER).to_owned(),
@@ -94,7 +94,7 @@ impl Forwarder {
 
     async fn connect(&self, relay: &Relay) -> Result<Arc<Upstream>, Status> {
         let queue = self.0.config.directory.find(relay).await?;
-        Upstream::new(queue, relay.tenant.as_deref(), &self.0.config.state).map(Arc::new)
+        Upstream::new(queue, relay.tenant.as_deref(), &self.0.config.state_dir).map(Arc::new)
     }
 }
 
@@ -117,14 +117,14 @@ impl Service<http::Request<Body>> for Forwarder {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let admitted = match forwarder.admit(&head).await {
-                Ok(call) => Admitted(Arc::new(call)),
+                Ok(call) => CallService(Arc::new(call)),
                 Err(refusal) => {
                     tracing::info!(reason = refusal.message(), "the gateway refused a call");
                     return Ok(refusal.into_http::<Body>());
                 }
             };
             let mut grpc =
-                tonic::server::Grpc::new(Raw).max_decoding_message_size(REQUEST_BYTES_MAX);
+                tonic::server::Grpc::new(RawCodec).max_decoding_message_size(REQUEST_BYTES_MAX);
             let request = http::Request::from_parts(head, body);
             Ok(grpc.server_streaming(admitted, request).await)
         })
@@ -137,7 +137,7 @@ struct Call {
     node: String,
     path: PathAndQuery,
     prepare: Prepare,
-    claim: Claim,
+    claim: AccessRequest,
     user: User,
     upstream: Arc<Upstream>,
 }
@@ -150,17 +150,17 @@ impl Call {
         let user = self.user.username.as_deref().unwrap_or_default();
         let (request, change) = (self.prepare)(request, user)?;
         if self.claim.verb == Verb::Update {
-            self.record(&change);
+            self.log_change(&change);
         }
         let mut grpc =
-            tonic::client::Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            tonic::client::Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let ready = grpc.ready().await;
-        ready.map_err(|error| Status::unavailable(proto::causes(&error)))?;
-        let answer = grpc.server_streaming(Request::new(request), self.path.clone(), Raw);
+        ready.map_err(|error| Status::unavailable(proto::format_error_chain(&error)))?;
+        let answer = grpc.server_streaming(Request::new(request), self.path.clone(), RawCodec);
         Ok(answer.await.map_err(with_cause)?.into_inner())
     }
 
-    fn record(&self, change: &str) {
+    fn log_change(&self, change: &str) {
         let extra = self.user.extra.as_ref();
         let credential = extra.and_then(|extra| extra.get(CREDENTIAL_ID)?.first());
         tracing::info!(
@@ -179,14 +179,14 @@ impl Call {
 /// The source of a transport error does not travel over gRPC, so it goes into the message.
 fn with_cause(status: Status) -> Status {
     match std::error::Error::source(&status) {
-        Some(_) => Status::unavailable(explain(&status)),
+        Some(_) => Status::unavailable(describe_status(&status)),
         None => Status::new(status.code(), status.message()),
     }
 }
 
-struct Admitted(Arc<Call>);
+struct CallService(Arc<Call>);
 
-impl ServerStreamingService<Bytes> for Admitted {
+impl ServerStreamingService<Bytes> for CallService {
     type Response = Bytes;
     type ResponseStream = BoxStream<Bytes>;
     type Future = BoxFuture<Response<Self::ResponseStream>, Status>;
@@ -197,7 +197,7 @@ impl ServerStreamingService<Bytes> for Admitted {
             let check_at = tokio::time::Instant::now() + call.shared.config.cache_ttl;
             let messages = call.send(request.into_inner()).await?;
             Ok(Response::new(
-                Answers {
+                AuthorizedStream {
                     call,
                     messages,
                     check_at,
@@ -209,18 +209,18 @@ impl ServerStreamingService<Bytes> for Admitted {
 }
 
 /// The answers of a node, for as long as the caller keeps the right.
-struct Answers {
+struct AuthorizedStream {
     call: Arc<Call>,
     messages: Streaming<Bytes>,
     check_at: tokio::time::Instant,
 }
 
-impl Answers {
+impl AuthorizedStream {
     fn into_stream(self) -> BoxStream<Bytes> {
-        Box::pin(futures::stream::try_unfold(self, Answers::advance))
+        Box::pin(futures::stream::try_unfold(self, AuthorizedStream::advance))
     }
 
-    async fn advance(mut self) -> Result<Option<(Bytes, Answers)>, Status> {
+    async fn advance(mut self) -> Result<Option<(Bytes, AuthorizedStream)>, Status> {
         loop {
             let now = tokio::time::Instant::now();
             if now >= self.check_at {

@@ -47,7 +47,7 @@ pub struct Config {
     /// Finds the queue of a relay.
     pub directory: Arc<dyn Directory>,
     /// The directory for the gateway's short-lived certificates.
-    pub state: PathBuf,
+    pub state_dir: PathBuf,
     /// [`CACHE_TTL`], or less in tests.
     pub cache_ttl: Duration,
 }
@@ -75,7 +75,9 @@ pub async fn serve(port: u16, config: Config) -> std::io::Result<u16> {
 }
 
 /// Limits the wait for the API server.
-async fn in_time<T>(request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn with_api_timeout<T>(
+    request: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let answer = tokio::time::timeout(API_TIMEOUT, request).await;
     answer.map_err(|_| Status::unavailable("the API server did not answer the operator in time"))?
 }

@@ -102,12 +102,12 @@ fn act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
 
 /// Replaces the actor as [`act`] does. The reason is free text and may name a person, so it is not logged.
 fn pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
-    let mut asked: v1::PauseRequest = decode(request)?;
-    let description = match &mut asked.pause {
+    let mut decoded: v1::PauseRequest = decode(request)?;
+    let description = match &mut decoded.pause {
         None => "list the pauses".to_owned(),
         Some(pause) => {
             pause.actor = user.into();
-            let verb = match (asked.resume, asked.for_ms) {
+            let verb = match (decoded.resume, decoded.for_ms) {
                 (true, _) => "resume".to_owned(),
                 (false, 0) => "pause".to_owned(),
                 (false, ms) => format!("pause for {ms} ms"),
@@ -118,14 +118,14 @@ fn pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
             )
         }
     };
-    Ok((asked.encode_to_vec().into(), description))
+    Ok((decoded.encode_to_vec().into(), description))
 }
 
 /// Replaces the actor as [`act`] does. The queue node logs the reading.
 fn read_content(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
-    let mut asked: v1::ReadContentRequest = decode(request)?;
-    asked.actor = user.into();
-    Ok((asked.encode_to_vec().into(), String::new()))
+    let mut decoded: v1::ReadContentRequest = decode(request)?;
+    decoded.actor = user.into();
+    Ok((decoded.encode_to_vec().into(), String::new()))
 }
 
 /// Keys hold mail addresses, so only their number is logged. Events come from nodes, never from people.

@@ -35,7 +35,7 @@ pub struct Queue {
     /// Whether an address is that of one of its nodes. The gateway connects to no other.
     pub has_node: Box<dyn Fn(&str) -> bool + Send + Sync>,
     /// The CA that signs the gateway's certificate, followed by any other CA certificate that the nodes' may come from.
-    pub ca: pki::Pair,
+    pub ca: pki::CertificateAndKey,
 }
 
 pub struct Upstream {
@@ -82,7 +82,7 @@ impl Upstream {
 }
 
 fn issue(
-    ca: &pki::Pair,
+    ca: &pki::CertificateAndKey,
     tenant: Option<&str>,
     state: &Path,
 ) -> Result<(NodeTls, TempDir), Box<dyn Error>> {

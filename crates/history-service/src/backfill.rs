@@ -49,7 +49,7 @@ impl Backfill {
                         "missing history was copied from another node"
                     ),
                     Err(status) => {
-                        let reason = proto::client::explain(&status);
+                        let reason = proto::client::describe_status(&status);
                         tracing::debug!(
                             shard,
                             node,

@@ -10,9 +10,9 @@ use crate::handle::{History, HistorySettings};
 /// The history leaves this share of the disk free for mail, so that it has shrunk before a burst is refused.
 const MARGIN_PERCENT: u64 = 5;
 /// Octets of that margin at most: seconds of mail at any rate that a disk can write.
-const MARGIN_OCTETS_MAX: u64 = 1 << 30;
+const MARGIN_BYTES_MAX: u64 = 1 << 30;
 /// Octets by which the budget changes, so that not every message changes it. One step is kept even on a full disk.
-const STEP_OCTETS: u64 = 1 << 20;
+const STEP_BYTES: u64 = 1 << 20;
 
 /// The queue's disk, in octets.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +20,7 @@ pub struct Disk {
     /// Its size; 0 while that is unknown.
     pub limit: u64,
     /// What can still be written before mail is refused.
-    pub room: u64,
+    pub available: u64,
 }
 
 /// `used`: the octets of history when the disk was measured.
@@ -31,20 +31,20 @@ fn retention(settings: Option<HistorySettings>, disk: Disk, used: u64) -> Retent
     if disk.limit == 0 {
         return Retention {
             days,
-            octets: u64::MAX,
+            max_bytes: u64::MAX,
         };
     }
-    let margin = (disk.limit / 100 * MARGIN_PERCENT).min(MARGIN_OCTETS_MAX);
-    let steps = ((used + disk.room).saturating_sub(margin) / STEP_OCTETS).max(1);
+    let margin = (disk.limit / 100 * MARGIN_PERCENT).min(MARGIN_BYTES_MAX);
+    let steps = ((used + disk.available).saturating_sub(margin) / STEP_BYTES).max(1);
     Retention {
         days,
-        octets: (steps * STEP_OCTETS).min(disk.limit / 100 * u64::from(percent)),
+        max_bytes: (steps * STEP_BYTES).min(disk.limit / 100 * u64::from(percent)),
     }
 }
 
 impl History {
     /// Applies the settings and updates the metrics. `previous` is the last result of this function.
-    pub(crate) fn fit(&self, disk: Disk, previous: Statistics) -> Statistics {
+    pub(crate) fn apply_budget(&self, disk: Disk, previous: Statistics) -> Statistics {
         let Ok(store) = self.store() else {
             return previous;
         };
@@ -53,7 +53,7 @@ impl History {
         let limits = retention(
             *self.config.settings.borrow(),
             disk,
-            now.octets.max(previous.octets),
+            now.disk_bytes.max(previous.disk_bytes),
         );
         if limits.days == 0 {
             for shard in store.shards() {
@@ -74,13 +74,13 @@ impl History {
             .increment(more(|it| it.lost_to_damage));
         let gaps = store.shards().into_iter().map(|shard| {
             let gaps = store.gaps(shard).into_iter();
-            gaps.filter(|gap| !self.start.excuses(shard, *gap.start(), *gap.end()))
+            gaps.filter(|gap| !self.start.is_before_start(shard, *gap.start(), *gap.end()))
                 .count()
         });
         gauge!("postroad_history_gaps").set(gaps.sum::<usize>() as f64);
         gauge!("postroad_history_events").set(now.events as f64);
-        gauge!("postroad_history_bytes").set(now.octets as f64);
-        gauge!("postroad_history_limit_bytes").set(limits.octets.min(disk.limit) as f64);
+        gauge!("postroad_history_bytes").set(now.disk_bytes as f64);
+        gauge!("postroad_history_limit_bytes").set(limits.max_bytes.min(disk.limit) as f64);
         now
     }
 }
@@ -98,9 +98,9 @@ mod tests {
         let mib = |settings, room: u64, used: u64| {
             let disk = Disk {
                 limit: 1_000 << 20,
-                room: room << 20,
+                available: room << 20,
             };
-            retention(settings, disk, used << 20).octets >> 20
+            retention(settings, disk, used << 20).max_bytes >> 20
         };
         assert_eq!(mib(settings, 800, 0), 150);
         assert_eq!(mib(settings, 50, 150), 150);

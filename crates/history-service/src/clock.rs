@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 /// A larger step forward is in doubt. The queue draws the line for its own expiries here too.
 const STEP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// How long the node must run after such a step before the step counts.
-const DOUBT: Duration = Duration::from_secs(24 * 60 * 60);
+const JUMP_GRACE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub struct RetentionClock {
     /// The last time that was trusted, and when that was; 0 if there is none.
     trusted: (u64, Instant),
-    is_in_doubt: bool,
+    is_jump_pending: bool,
 }
 
 impl RetentionClock {
@@ -19,7 +19,7 @@ impl RetentionClock {
     pub fn new(last_ms: u64, now: Instant) -> Self {
         Self {
             trusted: (last_ms, now),
-            is_in_doubt: false,
+            is_jump_pending: false,
         }
     }
 
@@ -27,11 +27,11 @@ impl RetentionClock {
         let (trusted_ms, at) = self.trusted;
         let elapsed = now.saturating_duration_since(at);
         let expected_ms = trusted_ms + elapsed.as_millis() as u64;
-        if trusted_ms == 0 || wall_ms <= expected_ms + STEP_MAX_MS || elapsed >= DOUBT {
-            (self.trusted, self.is_in_doubt) = ((wall_ms, now), false);
+        if trusted_ms == 0 || wall_ms <= expected_ms + STEP_MAX_MS || elapsed >= JUMP_GRACE_PERIOD {
+            (self.trusted, self.is_jump_pending) = ((wall_ms, now), false);
             return wall_ms;
         }
-        if !std::mem::replace(&mut self.is_in_doubt, true) {
+        if !std::mem::replace(&mut self.is_jump_pending, true) {
             tracing::info!(
                 seconds = (wall_ms - expected_ms) / 1000,
                 "the system clock is far ahead of the queue's time; history retention follows it \

@@ -12,7 +12,7 @@ use history::Store;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::Status;
 
-use crate::start::Start;
+use crate::start::HistoryStart;
 
 /// How long a metadata flush waits for the history. After that it goes ahead, and a crash may leave a gap.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ pub struct History {
     pub(crate) config: HistoryConfig,
     /// Follows the settings only after the store has, because a store that is off drops what it is given.
     pub(crate) on: AtomicBool,
-    pub(crate) start: Start,
+    pub(crate) start: HistoryStart,
     /// The time that the replicas had reached when the node started, or 0.
     pub(crate) last_ms: u64,
     /// For each shard, changes when it has new events.
@@ -109,7 +109,7 @@ impl History {
             store: Mutex::new(store),
             hosted: Mutex::default(),
             config,
-            start: Start::load(data, shards, applied),
+            start: HistoryStart::load(data, shards, applied),
             last_ms,
             changes,
             offered: AtomicBool::new(false),

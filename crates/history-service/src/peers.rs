@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 /// How long a peer has for a call, including its wait for a thread.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Octets of an export at most. It is usually 1 MiB, but the events of one entry are never split.
-const EXPORT_OCTETS_MAX: usize = 64 << 20;
+const EXPORT_BYTES_MAX: usize = 64 << 20;
 
 pub type Peer = HistoryClient<Channel>;
 
@@ -34,7 +34,7 @@ impl Peers {
                 .connect_with_connector_lazy(connector);
             Some((
                 node.node,
-                Peer::new(channel).max_decoding_message_size(EXPORT_OCTETS_MAX),
+                Peer::new(channel).max_decoding_message_size(EXPORT_BYTES_MAX),
             ))
         };
         nodes

@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use events::{Detail, Dimension, Event, EventId, Filter, Part, ReportQuery};
+use events::{Detail, Dimension, DomainPartition, Event, EventId, Filter, ReportQuery};
 use proto::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX};
 use proto::identity::tenant_scope;
 use proto::v1::{self, history_server};
-use proto::{Right, Role, require};
+use proto::{Permission, Role, require};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 
 use crate::handle::{History, READERS_MAX};
 
 /// Octets of a request at most: a filter has a few addresses and names, and waiting reads keep theirs in memory.
-const REQUEST_OCTETS_MAX: usize = 32 << 10;
+const REQUEST_BYTES_MAX: usize = 32 << 10;
 /// A waiting read looks for events no more often than this, so that a filter that seldom matches costs little.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -24,7 +24,7 @@ type Answer<T> = Result<Response<T>, Status>;
 impl History {
     /// The service, for the node's client port.
     pub fn service(self: Arc<Self>) -> history_server::HistoryServer<History> {
-        history_server::HistoryServer::from_arc(self).max_decoding_message_size(REQUEST_OCTETS_MAX)
+        history_server::HistoryServer::from_arc(self).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     /// Checks that this node can answer for these shards.
@@ -65,7 +65,7 @@ impl History {
             Detail::Gap(gap) => {
                 !self
                     .start
-                    .excuses(event.id.shard, gap.first_index, event.id.index)
+                    .is_before_start(event.id.shard, gap.first_index, event.id.index)
             }
             _ => true,
         }
@@ -81,8 +81,8 @@ impl History {
 }
 
 /// Checks the caller's right. Returns the request, and the tenant that the caller is confined to.
-fn admit<T>(request: Request<T>) -> Result<(T, Option<String>), Status> {
-    require(&request, Right::History)?;
+fn authorize<T>(request: Request<T>) -> Result<(T, Option<String>), Status> {
+    require(&request, Permission::History)?;
     let tenant = tenant_scope(&request);
     Ok((request.into_inner(), tenant))
 }
@@ -100,7 +100,7 @@ impl history_server::History for History {
         &self,
         request: Request<v1::FindEventsRequest>,
     ) -> Answer<v1::FindEventsResponse> {
-        let (request, tenant) = admit(request)?;
+        let (request, tenant) = authorize(request)?;
         let (shards, limit) = (request.shards, request.limit as usize);
         let filter = scoped(request.filter, tenant)?;
         self.check(&shards)?;
@@ -125,7 +125,7 @@ impl history_server::History for History {
         &self,
         request: Request<v1::ReadEventsRequest>,
     ) -> Answer<v1::ReadEventsResponse> {
-        let (request, tenant) = admit(request)?;
+        let (request, tenant) = authorize(request)?;
         let filter = scoped(request.filter, tenant)?;
         let mut after = EventId::from(request.after.unwrap_or_default());
         let limit = (request.limit as usize).clamp(1, HISTORY_EVENTS_MAX);
@@ -161,7 +161,7 @@ impl history_server::History for History {
     }
 
     async fn seek(&self, request: Request<v1::SeekEventsRequest>) -> Answer<v1::EventId> {
-        let (v1::SeekEventsRequest { shard, time_ms }, _) = admit(request)?;
+        let (v1::SeekEventsRequest { shard, time_ms }, _) = authorize(request)?;
         self.check(&[shard])?;
         let cursor = self
             .query(&self.cursors, move |store| store.seek(shard, time_ms))
@@ -170,7 +170,7 @@ impl history_server::History for History {
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Answer<v1::ReportResponse> {
-        let (request, tenant) = admit(request)?;
+        let (request, tenant) = authorize(request)?;
         let mut query = ReportQuery::try_from(request.query.unwrap_or_default())
             .map_err(Status::invalid_argument)?;
         query.tenant = tenant.or(query.tenant);
@@ -181,7 +181,7 @@ impl history_server::History for History {
         }
         let (shards, part) = (
             request.shards,
-            Part {
+            DomainPartition {
                 depth: request.part_depth,
                 index: request.part_index,
             },
@@ -205,7 +205,7 @@ impl history_server::History for History {
         &self,
         request: Request<v1::CoverageRequest>,
     ) -> Answer<v1::CoverageResponse> {
-        if require(&request, Right::History)?.role == Role::Queue {
+        if require(&request, Permission::History)?.role == Role::Queue {
             self.offered.store(true, Relaxed);
         }
         self.check(&[])?;
@@ -231,7 +231,7 @@ impl history_server::History for History {
         &self,
         request: Request<v1::ExportEventsRequest>,
     ) -> Answer<v1::ExportEventsResponse> {
-        require(&request, Right::Peer)?;
+        require(&request, Permission::Peer)?;
         let v1::ExportEventsRequest { shard, entries } = request.into_inner();
         let v1::EntryRange { first, last } = entries.unwrap_or_default();
         let export = self
@@ -242,7 +242,7 @@ impl history_server::History for History {
         Ok(Response::new(v1::ExportEventsResponse {
             events: export.bytes.into(),
             next_index: export.next_index,
-            start_index: self.start.of(shard),
+            start_index: self.start.index_for(shard),
         }))
     }
 }

@@ -11,15 +11,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// For each shard the last entry before its history. The file has one number in each line, and their CRC-32C in the first.
-pub struct Start {
+pub struct HistoryStart {
     path: PathBuf,
     indexes: Vec<AtomicU64>,
     unsaved: AtomicBool,
 }
 
-impl Start {
+impl HistoryStart {
     /// Without the file, the history begins after what is `applied`. A damaged file excuses nothing: a number that grew would hide a gap.
-    pub fn load(data: &Path, shards: u32, applied: &BTreeMap<u32, u64>) -> Start {
+    pub fn load(data: &Path, shards: u32, applied: &BTreeMap<u32, u64>) -> HistoryStart {
         let path = data.join("history-start");
         let text = fs::read_to_string(&path);
         let is_new = text
@@ -40,22 +40,22 @@ impl Start {
         let indexes = indexes
             .map(|index| AtomicU64::new(index.unwrap_or(0)))
             .collect();
-        Start {
+        HistoryStart {
             path,
             indexes,
             unsaved: AtomicBool::new(numbers.is_none()),
         }
     }
 
-    pub fn of(&self, shard: u32) -> u64 {
+    pub fn index_for(&self, shard: u32) -> u64 {
         self.indexes
             .get(shard as usize)
             .map_or(0, |index| index.load(Relaxed))
     }
 
     /// Whether a gap in these entries lies before the history.
-    pub fn excuses(&self, shard: u32, first: u64, last: u64) -> bool {
-        first <= 1 && last <= self.of(shard)
+    pub fn is_before_start(&self, shard: u32, first: u64, last: u64) -> bool {
+        first <= 1 && last <= self.index_for(shard)
     }
 
     pub fn raise(&self, shard: u32, to: u64) {
@@ -117,9 +117,9 @@ mod tests {
     fn no_flipped_bit_moves_the_start_forward() {
         let data = tempfile::tempdir().unwrap();
         let load = || {
-            let start = Start::load(data.path(), 2, &BTreeMap::from([(0, 120), (1, 4_000)]));
+            let start = HistoryStart::load(data.path(), 2, &BTreeMap::from([(0, 120), (1, 4_000)]));
             start.save();
-            [start.of(0), start.of(1)]
+            [start.index_for(0), start.index_for(1)]
         };
         assert_eq!([load(), load()], [[120, 4_000]; 2]);
         let path = data.path().join("history-start");

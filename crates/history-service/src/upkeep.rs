@@ -38,8 +38,10 @@ impl History {
                         .map_or(0, |time| time.as_millis() as u64);
                     store.set_retention_time(clock.time_ms(wall_ms, Instant::now()));
                 }
-                let octets = self.store().map_or(0, |store| store.statistics().octets);
-                statistics = self.fit(disk(octets), statistics);
+                let bytes = self
+                    .store()
+                    .map_or(0, |store| store.statistics().disk_bytes);
+                statistics = self.apply_budget(disk(bytes), statistics);
                 if self.is_on() && self.start.is_unsaved() {
                     let history = self.clone();
                     let _ = tokio::task::spawn_blocking(move || history.start.save()).await;

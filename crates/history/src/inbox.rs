@@ -15,7 +15,7 @@ use crate::format::run::Run;
 use crate::format::segment::Segment;
 
 /// Octets of waiting events beyond which appends are dropped. That is over 100,000 events: seconds of a stalled disk at full load.
-pub const BUFFER_OCTETS_MAX: usize = 32 << 20;
+pub const BUFFER_BYTES_MAX: usize = 32 << 20;
 /// How long appends are collected before they are written, so that the thread wakes seldom.
 const LINGER: Duration = Duration::from_millis(50);
 /// Waiting jobs beyond which those with a reply fail at once. They only pile up while the disk hangs.
@@ -40,11 +40,11 @@ pub enum Job {
 pub struct Batch {
     pub runs: BTreeMap<u32, Vec<Run>>,
     pub jobs: Vec<Job>,
-    octets: usize,
+    bytes: usize,
 }
 
 #[derive(Default)]
-struct State {
+struct InboxState {
     batch: Batch,
     /// The thread has taken a batch and not finished it.
     busy: bool,
@@ -53,7 +53,7 @@ struct State {
 
 #[derive(Default)]
 pub struct Inbox {
-    state: Mutex<State>,
+    state: Mutex<InboxState>,
     wake: Condvar,
 }
 
@@ -64,7 +64,7 @@ impl Batch {
 }
 
 impl Inbox {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, InboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -73,12 +73,12 @@ impl Inbox {
         if first > last {
             return;
         }
-        let State { batch, lost, .. } = &mut *self.state();
+        let InboxState { batch, lost, .. } = &mut *self.state();
         if batch.is_empty() {
             self.wake.notify_one();
         }
         let runs = batch.runs.entry(shard).or_default();
-        if batch.octets >= BUFFER_OCTETS_MAX {
+        if batch.bytes >= BUFFER_BYTES_MAX {
             *lost += events.len() as u64;
             let earlier = runs
                 .pop_if(|run| run.is_position())
@@ -89,14 +89,14 @@ impl Inbox {
         let stored =
             |event: &&Event| event.kind != Kind::Gap && (first..=last).contains(&event.id.index);
         let rows = events.iter().filter(stored).map(Row::new);
-        match runs.last_mut().filter(|run| run.takes(first)) {
+        match runs.last_mut().filter(|run| run.can_append(first)) {
             Some(run) => {
-                batch.octets -= run.octets();
+                batch.bytes -= run.memory_bytes();
                 run.extend(last, rows);
             }
             None => runs.push(Run::new(first, last, rows)),
         }
-        batch.octets += runs.last().map_or(0, Run::octets);
+        batch.bytes += runs.last().map_or(0, Run::memory_bytes);
     }
 
     pub fn submit(&self, job: Job) {

@@ -85,8 +85,8 @@ impl Shard {
         self.tail.iter().map(|run| run.span).reduce(Span::join)
     }
 
-    pub fn tail_octets(&self) -> usize {
-        self.tail.iter().map(|run| run.octets()).sum()
+    pub fn tail_bytes(&self) -> usize {
+        self.tail.iter().map(|run| run.memory_bytes()).sum()
     }
 
     pub fn spans(&self) -> impl Iterator<Item = Span> {
@@ -100,10 +100,10 @@ impl Shard {
         self.last = run.span.last;
         match self.tail.last_mut() {
             _ if run.is_position() => {}
-            Some(last) if last.takes(run.span.first) => {
+            Some(last) if last.can_append(run.span.first) => {
                 let last = Arc::make_mut(last);
                 last.join(&run);
-                if !last.takes(self.last + 1) {
+                if !last.can_append(self.last + 1) {
                     last.shrink();
                 }
             }
@@ -124,7 +124,7 @@ impl Shard {
     }
 
     /// Remembers the cause of gaps that end within these entries.
-    pub fn explain(&mut self, entries: RangeInclusive<u64>, cause: &'static str) {
+    pub fn record_gap_cause(&mut self, entries: RangeInclusive<u64>, cause: &'static str) {
         self.causes.insert(0, (entries, cause));
         self.causes.truncate(CAUSES_MAX);
     }

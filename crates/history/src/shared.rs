@@ -68,7 +68,8 @@ impl Shared {
         let segments = shards.iter().flat_map(|shard| &shard.segments);
         Statistics {
             events: spans().map(|span| span.events).sum(),
-            octets: counters.octets + segments.map(|segment| segment.octets).sum::<u64>(),
+            disk_bytes: counters.disk_bytes
+                + segments.map(|segment| segment.size_bytes).sum::<u64>(),
             oldest_ms: spans().map(|span| span.since_ms).min().unwrap_or(0),
             gaps: shards.iter().map(|shard| shard.gaps().len() as u64).sum(),
             lost_to_overflow: self.inbox.lost(),

@@ -7,10 +7,10 @@ use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use events::{Dimension, Event, EventId, Filter, Part, ReportQuery, Table};
+use events::{Dimension, DomainPartition, Event, EventId, Filter, ReportQuery, Table};
 
 use crate::inbox::Job;
-use crate::query::{self, Failure};
+use crate::query::{self, QueryError};
 use crate::shard::Shard;
 use crate::shared::{Shared, lock};
 use crate::types::{Error, Export, Page, REPORT_ROWS_MAX, Retention, Statistics};
@@ -70,7 +70,7 @@ impl Store {
     /// Makes all earlier appends durable, with one fsync. Returns false on a timeout or a failed write; a crash may then
     /// leave a gap.
     pub fn sync(&self, timeout: Duration) -> bool {
-        self.ask(Job::Sync, timeout).unwrap_or(false)
+        self.submit_and_wait(Job::Sync, timeout).unwrap_or(false)
     }
 
     /// Sets the limits, without waiting for them to take effect.
@@ -155,7 +155,7 @@ impl Store {
         let can_split =
             query.by.contains(&Dimension::Domain) && (1..=REPORT_ROWS_MAX).contains(&query.top);
         let mut table = Table::default();
-        let mut parts = vec![Part::default()];
+        let mut parts = vec![DomainPartition::default()];
         while let Some(part) = parts.pop() {
             match (self.report_part(shards, query, part), part.split()) {
                 (Err(Error::TooManyRows), Some(halves)) if can_split => parts.extend(halves),
@@ -174,7 +174,7 @@ impl Store {
         &self,
         shards: &[u32],
         query: &ReportQuery,
-        part: Part,
+        part: DomainPartition,
     ) -> Result<Table, Error> {
         let query = ReportQuery {
             since_ms: query.since_ms.max(self.shared.cutoff_ms()),
@@ -192,10 +192,14 @@ impl Store {
     /// missing.
     pub fn import(&self, shard: u32, bytes: &[u8]) -> Result<u64, Error> {
         let import = crate::format::export::decode(shard, bytes).ok_or(Error::InvalidExport)?;
-        Ok(self.ask(|reply| Job::Import(shard, import, reply), JOB_TIMEOUT)??)
+        Ok(self.submit_and_wait(|reply| Job::Import(shard, import, reply), JOB_TIMEOUT)??)
     }
 
-    fn ask<T>(&self, job: impl FnOnce(mpsc::Sender<T>) -> Job, timeout: Duration) -> io::Result<T> {
+    fn submit_and_wait<T>(
+        &self,
+        job: impl FnOnce(mpsc::Sender<T>) -> Job,
+        timeout: Duration,
+    ) -> io::Result<T> {
         let (reply, answer) = mpsc::channel();
         self.shared.inbox.submit(job(reply));
         answer
@@ -207,7 +211,7 @@ impl Store {
     fn query<T>(
         &self,
         shards: &[u32],
-        run: impl Fn(&[Arc<Shard>]) -> Result<T, Failure>,
+        run: impl Fn(&[Arc<Shard>]) -> Result<T, QueryError>,
     ) -> Result<T, Error> {
         self.shared.inbox.catch_up(CATCH_UP_TIMEOUT);
         let shards: std::collections::BTreeSet<u32> = shards.iter().copied().collect();
@@ -218,9 +222,9 @@ impl Store {
                 .collect();
             match run(&snapshot) {
                 Ok(answer) => return Ok(answer),
-                Err(Failure::Other(error)) => return Err(error),
-                Err(Failure::Damaged(segment)) => {
-                    self.ask(|reply| Job::Repair(segment, reply), JOB_TIMEOUT)??
+                Err(QueryError::Other(error)) => return Err(error),
+                Err(QueryError::Damaged(segment)) => {
+                    self.submit_and_wait(|reply| Job::Repair(segment, reply), JOB_TIMEOUT)??
                 }
             }
         }

@@ -13,7 +13,7 @@ pub struct Retention {
     /// Days. 0 turns the history off and deletes it.
     pub days: u32,
     /// Octets on disk, for all shards together.
-    pub octets: u64,
+    pub max_bytes: u64,
 }
 
 impl Default for Retention {
@@ -21,7 +21,7 @@ impl Default for Retention {
     fn default() -> Self {
         Self {
             days: u32::MAX,
-            octets: u64::MAX,
+            max_bytes: u64::MAX,
         }
     }
 }
@@ -52,7 +52,7 @@ pub struct Statistics {
     /// Events that are kept.
     pub events: u64,
     /// Octets on disk.
-    pub octets: u64,
+    pub disk_bytes: u64,
     /// Time of the oldest event; 0 without events.
     pub oldest_ms: u64,
     /// Gaps that are open.

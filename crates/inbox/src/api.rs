@@ -17,7 +17,7 @@ use web::Params;
 use crate::error::Error;
 use crate::message::Part;
 use crate::search::Query;
-use crate::store::{Entry, Inbox, Loaded, parse_id};
+use crate::store::{Entry, Inbox, LoadedMessage, parse_id};
 use crate::summary::Summary;
 use crate::{App, content};
 
@@ -30,7 +30,7 @@ pub(crate) fn routes() -> Router<App> {
     Router::new()
         .route("/api/v1/info", get(info))
         .route("/api/v1/messages", get(list).put(set_read).delete(delete))
-        .route("/api/v1/search", get(search).delete(delete_found))
+        .route("/api/v1/search", get(search).delete(delete_matching))
         .route("/api/v1/message/{id}", get(message))
         .route("/api/v1/message/{id}/raw", get(raw))
         .route("/api/v1/message/{id}/headers", get(headers))
@@ -53,11 +53,11 @@ async fn info(State(app): State<App>) -> Response {
 }
 
 async fn list(State(app): State<App>, uri: Uri) -> Result<Response, Error> {
-    listing(&app.inbox, Query::default(), &Params::of_uri(&uri)).await
+    listing(&app.inbox, Query::default(), &Params::from_uri(&uri)).await
 }
 
 async fn search(State(app): State<App>, uri: Uri) -> Result<Response, Error> {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let query = required_query(&params)?;
     listing(&app.inbox, query, &params).await
 }
@@ -108,8 +108,8 @@ async fn delete(State(app): State<App>, body: Bytes) -> Result<&'static str, Err
     Ok("ok")
 }
 
-async fn delete_found(State(app): State<App>, uri: Uri) -> Result<&'static str, Error> {
-    let query = required_query(&Params::of_uri(&uri))?;
+async fn delete_matching(State(app): State<App>, uri: Uri) -> Result<&'static str, Error> {
+    let query = required_query(&Params::from_uri(&uri))?;
     let ids = app.inbox.find_ids(query).await?;
     app.inbox.delete(ids).await?;
     Ok("ok")
@@ -120,7 +120,7 @@ async fn message(
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Error> {
-    let Loaded {
+    let LoadedMessage {
         summary, message, ..
     } = load(&app.inbox, &id, &uri).await?;
     app.inbox.set_read(vec![summary.id.clone()], true).await?;
@@ -163,7 +163,7 @@ async fn headers(
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Error> {
-    let Loaded {
+    let LoadedMessage {
         summary, message, ..
     } = load(&app.inbox, &id, &uri).await?;
     let mut fields: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -259,11 +259,11 @@ async fn find(inbox: &Inbox, mut query: Query, params: &Params) -> Result<Vec<En
     Ok(inbox.find(query, wait).await?)
 }
 
-async fn load(inbox: &Inbox, id: &str, uri: &Uri) -> Result<Loaded, Error> {
+async fn load(inbox: &Inbox, id: &str, uri: &Uri) -> Result<LoadedMessage, Error> {
     if id != "latest" {
         return inbox.load(id).await;
     }
-    let params = Params::of_uri(uri);
+    let params = Params::from_uri(uri);
     let query = Query::parse(params.get("query").unwrap_or_default())?;
     let found = find(inbox, query, &params).await?;
     let newest = found.first().ok_or(Error::NoMessage)?;

@@ -13,7 +13,7 @@ use crate::message::{Message, Part};
 /// scripts, forms and `<meta http-equiv="refresh">`.
 pub(crate) const SANDBOX: &str = "allow-popups allow-popups-to-escape-sandbox";
 /// The policy for downloads and the source.
-const INERT: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
+const INERT_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 /// Elements that can open a connection in spite of a Content-Security-Policy (`preconnect`,
 /// `dns-prefetch`, also inside a `srcdoc`), or that change where links lead.
 const DISABLED_ELEMENTS: [&str; 7] = ["base", "embed", "frame", "iframe", "link", "meta", "object"];
@@ -56,7 +56,7 @@ pub(crate) fn html(message: &Message, has_remote_images: bool) -> Response {
 
 /// The message as it arrived.
 pub(crate) fn source(raw: Vec<u8>) -> Response {
-    respond("text/plain; charset=utf-8", INERT, "inline", raw)
+    respond("text/plain; charset=utf-8", INERT_CSP, "inline", raw)
 }
 
 /// A part, always as a download.
@@ -68,7 +68,7 @@ pub(crate) fn download(part: Part) -> Response {
     let disposition = format!("attachment; filename*=UTF-8''{}", name.replace("%2E", "."));
     respond(
         passive.unwrap_or("application/octet-stream"),
-        INERT,
+        INERT_CSP,
         &disposition,
         part.content,
     )

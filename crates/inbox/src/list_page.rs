@@ -32,7 +32,7 @@ async fn find(app: &App, search: &str) -> Result<Vec<Entry>, Error> {
 }
 
 async fn list(State(app): State<App>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let search = params.get("q").unwrap_or_default();
     let page = Page::new("Inbox", "/inbox");
     let (page, results) = match find(&app, search).await {
@@ -170,7 +170,7 @@ async fn selection(app: &App, params: &Params) -> Result<Vec<String>, Error> {
 }
 
 async fn confirm(State(app): State<App>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let messages = match selection(&app, &params).await {
         Ok(ids) => count(ids.len()),
         Err(error) => return error.page(&app.site),

@@ -14,7 +14,7 @@ use web::{Page, Params, Tone};
 use crate::error::Error;
 use crate::list_page::delete_button;
 use crate::message::{Message, join};
-use crate::store::{Loaded, now_ms};
+use crate::store::{LoadedMessage, now_ms};
 use crate::summary::Summary;
 use crate::{App, content};
 
@@ -49,17 +49,17 @@ async fn frame(
     let loaded = app.inbox.load(&id).await?;
     Ok(content::html(
         &loaded.message,
-        wants_remote_images(&Params::of_uri(&uri)),
+        wants_remote_images(&Params::from_uri(&uri)),
     ))
 }
 
 async fn show(State(app): State<App>, Path(id): Path<String>, uri: Uri) -> Response {
-    let page = render(&app, &id, &Params::of_uri(&uri)).await;
+    let page = render(&app, &id, &Params::from_uri(&uri)).await;
     page.unwrap_or_else(|error| error.page(&app.site))
 }
 
 async fn render(app: &App, id: &str, params: &Params) -> Result<Response, Error> {
-    let Loaded {
+    let LoadedMessage {
         summary,
         raw,
         message,

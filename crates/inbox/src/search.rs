@@ -7,13 +7,13 @@ use crate::summary::Summary;
 /// Terms of one search. Each may read the text of every message.
 const TERMS_MAX: usize = 64;
 
-type Test = Box<dyn Fn(&Summary, bool) -> bool + Send + Sync>;
+type Predicate = Box<dyn Fn(&Summary, bool) -> bool + Send + Sync>;
 
 /// Conditions that must all hold. The default matches every message.
 #[derive(Default)]
 pub(crate) struct Query {
     /// Each test with the result that it must have.
-    terms: Vec<(Test, bool)>,
+    terms: Vec<(Predicate, bool)>,
     /// Only messages that arrived after the one with this id match.
     pub(crate) after: Option<String>,
 }
@@ -49,8 +49,8 @@ impl Query {
     }
 }
 
-fn parse_term(term: &str) -> Result<Test, Error> {
-    fn test(test: impl Fn(&Summary) -> bool + Send + Sync + 'static) -> Test {
+fn parse_term(term: &str) -> Result<Predicate, Error> {
+    fn test(test: impl Fn(&Summary) -> bool + Send + Sync + 'static) -> Predicate {
         Box::new(move |summary: &Summary, _: bool| test(summary))
     }
     fn names(contacts: &[Contact], value: &str) -> bool {

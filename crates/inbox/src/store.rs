@@ -45,7 +45,7 @@ pub(crate) struct Entry {
 }
 
 /// A message with its content.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedMessage {
     pub(crate) summary: Arc<Summary>,
     pub(crate) raw: Vec<u8>,
     pub(crate) message: Message,
@@ -147,16 +147,16 @@ impl Inbox {
         Ok(found.iter().map(|entry| entry.summary.id.clone()).collect())
     }
 
-    pub(crate) async fn load(&self, id: &str) -> Result<Loaded, Error> {
+    pub(crate) async fn load(&self, id: &str) -> Result<LoadedMessage, Error> {
         let entry = lock(&self.0.index).get(id).cloned();
         let summary = entry.ok_or(Error::NoMessage)?.summary;
-        let read = move |store: &Store| -> io::Result<Loaded> {
+        let read = move |store: &Store| -> io::Result<LoadedMessage> {
             let mut file = BufReader::new(File::open(store.path(&summary.id, "message"))?);
             file.skip_until(b'\n')?;
             let mut raw = Vec::new();
             file.read_to_end(&mut raw)?;
             let message = Message::parse(&raw);
-            Ok(Loaded {
+            Ok(LoadedMessage {
                 summary,
                 raw,
                 message,

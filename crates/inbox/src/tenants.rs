@@ -34,7 +34,7 @@ pub struct TenantError {
     error: io::Error,
 }
 
-fn at(path: &Path, error: io::Error) -> TenantError {
+fn path_error(path: &Path, error: io::Error) -> TenantError {
     let path = path.to_owned();
     TenantError { path, error }
 }
@@ -53,8 +53,8 @@ impl Tenants {
     /// # Errors
     /// `passwords` cannot be read, or `data` cannot be created.
     pub fn new(data: PathBuf, passwords: PathBuf) -> Result<Tenants, TenantError> {
-        std::fs::read_dir(&passwords).map_err(|error| at(&passwords, error))?;
-        std::fs::create_dir_all(&data).map_err(|error| at(&data, error))?;
+        std::fs::read_dir(&passwords).map_err(|error| path_error(&passwords, error))?;
+        std::fs::create_dir_all(&data).map_err(|error| path_error(&data, error))?;
         Ok(Tenants {
             data,
             passwords,
@@ -93,7 +93,7 @@ impl Tenants {
         match tokio::fs::read_to_string(&path).await {
             Ok(text) => Ok(Some(text.trim().to_owned()).filter(|text| !text.is_empty())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(at(&path, error)),
+            Err(error) => Err(path_error(&path, error)),
         }
     }
 
@@ -107,7 +107,7 @@ impl Tenants {
         let to_open = dir.clone();
         let inbox = tokio::task::spawn_blocking(move || Inbox::open(&to_open)).await;
         let inbox = inbox.unwrap_or_else(|error| Err(io::Error::other(error)));
-        let inbox = inbox.map_err(|error| at(&dir, error))?;
+        let inbox = inbox.map_err(|error| path_error(&dir, error))?;
         let found = (inbox.clone(), pages(inbox, tenant));
         opened.insert(tenant.to_owned(), found.clone());
         Ok(found)

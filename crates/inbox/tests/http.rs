@@ -184,7 +184,7 @@ async fn searches_select_messages() {
 }
 
 #[tokio::test]
-async fn changes_affect_only_what_they_name() {
+async fn updates_and_deletes_affect_only_selected_messages() {
     let server = Server::new();
     let first = server.add(ORDER).await;
     let second = server.add("Subject: second\n\n").await;

@@ -32,15 +32,15 @@ const RETIRE_AFTER_DAYS_MIN: u32 = 12;
 /// How long the record of a key says that it is not valid any more.
 const REVOKED_RECORD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The longest pause between two looks at a record that is needed.
-const LOOK: Duration = Duration::from_secs(10 * 60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The pause while somebody may be publishing a record just now.
-const LOOK_SOON: Duration = Duration::from_secs(15);
+const FAST_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Below this a test's clock does not go: the API's times have whole seconds.
-const SHORTEST: Duration = Duration::from_secs(1);
+const MIN_SCALED_DURATION: Duration = Duration::from_secs(1);
 
 /// What is declared.
 #[derive(Clone, Debug)]
-pub struct Wish<'a> {
+pub struct DesiredKeys<'a> {
     /// `outbound.dkim`; `None`: nothing is to be signed.
     pub dkim: Option<&'a DkimSpec>,
     /// Annotation `postroad.dev/rotate`: a new value starts a rotation.
@@ -51,7 +51,7 @@ pub struct Wish<'a> {
 
 /// What was seen of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum RecordStatus {
     /// It is there, at every server that counts.
     Present,
     /// At least one server says that it is not, or has another.
@@ -62,7 +62,7 @@ pub enum Record {
 
 /// Where a key is in its life, and since when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct State {
+pub struct KeyState {
     /// Where.
     pub phase: KeyPhase,
     /// Its record was seen first, without being gone since.
@@ -73,9 +73,9 @@ pub struct State {
     pub retiring: Option<Timestamp>,
 }
 
-impl State {
+impl KeyState {
     /// Of a key that was just made.
-    pub const NEW: State = State {
+    pub const NEW: KeyState = KeyState {
         phase: KeyPhase::Pending,
         published: None,
         active: None,
@@ -101,7 +101,7 @@ pub struct Key {
     /// Its private key is there.
     pub readable: bool,
     /// Its record.
-    pub record: Record,
+    pub record: RecordStatus,
     /// Since when the record is not there; while somebody gave no answer it stays.
     pub absent_since: Option<Timestamp>,
     /// Time to live of its record, seconds, as last seen.
@@ -109,39 +109,41 @@ pub struct Key {
     /// All delivery nodes have it.
     pub acknowledged: bool,
     /// Where it is.
-    pub state: State,
+    pub state: KeyState,
 }
 
 /// What becomes of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum KeyOutcome {
     /// It is, or stays, there.
-    State(State),
+    State(KeyState),
     /// Its object goes, and with it its record.
     Gone,
 }
 
 /// Where each key is now, in their order.
-pub fn step(wish: &Wish<'_>, keys: &[Key], now: Timestamp) -> Vec<Next> {
-    keys.iter().map(|key| one(wish, keys, key, now)).collect()
+pub fn step(desired: &DesiredKeys<'_>, keys: &[Key], now: Timestamp) -> Vec<KeyOutcome> {
+    keys.iter()
+        .map(|key| one(desired, keys, key, now))
+        .collect()
 }
 
-fn one(wish: &Wish<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Next {
+fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> KeyOutcome {
     use KeyPhase::{Active, Failed, Pending, Published, Retired, Retiring, Revoked};
     let since = |time: Option<Timestamp>| time.map_or(Duration::ZERO, |time| age(time, now));
     let state = key.state;
-    let to = |phase| Next::State(State { phase, ..state });
-    let wanted = wanted(wish, keys, key);
-    let listed = wish
+    let to = |phase| KeyOutcome::State(KeyState { phase, ..state });
+    let wanted = wanted(desired, keys, key);
+    let listed = desired
         .dkim
         .is_some_and(|dkim| dkim.keys.iter().any(|one| one.selector == key.selector));
     if key.revoked {
-        let over = since(state.retiring) >= shorten(REVOKED_RECORD, wish);
+        let over = since(state.retiring) >= scale_duration(REVOKED_RECORD, desired);
         return match state.phase {
             // Whoever still names it would bring it back as a good one.
-            Revoked if over && !(key.imported && listed) => Next::Gone,
+            Revoked if over && !(key.imported && listed) => KeyOutcome::Gone,
             Revoked => to(Revoked),
-            _ => Next::State(State {
+            _ => KeyOutcome::State(KeyState {
                 phase: Revoked,
                 retiring: Some(now),
                 ..state
@@ -150,30 +152,38 @@ fn one(wish: &Wish<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Next {
     }
     match state.phase {
         // Nobody ever saw a signature of it.
-        Pending if !wanted || followed(keys, key, &[Pending, Published, Active]) => Next::Gone,
-        Published if !wanted || followed(keys, key, &[Active]) => Next::Gone,
-        Active | Failed if !wanted || followed(keys, key, &[Active]) => Next::State(State {
-            phase: Retiring,
-            retiring: Some(now),
-            ..state
-        }),
-        Pending if key.readable && key.record == Record::Present => Next::State(State {
-            phase: Published,
-            published: Some(now),
-            ..state
-        }),
+        Pending if !wanted || has_successor(keys, key, &[Pending, Published, Active]) => {
+            KeyOutcome::Gone
+        }
+        Published if !wanted || has_successor(keys, key, &[Active]) => KeyOutcome::Gone,
+        Active | Failed if !wanted || has_successor(keys, key, &[Active]) => {
+            KeyOutcome::State(KeyState {
+                phase: Retiring,
+                retiring: Some(now),
+                ..state
+            })
+        }
+        Pending if key.readable && key.record == RecordStatus::Present => {
+            KeyOutcome::State(KeyState {
+                phase: Published,
+                published: Some(now),
+                ..state
+            })
+        }
         Pending => to(Pending),
-        Published if !key.readable || key.record == Record::Absent => Next::State(State {
-            phase: Pending,
-            published: None,
-            ..state
-        }),
+        Published if !key.readable || key.record == RecordStatus::Absent => {
+            KeyOutcome::State(KeyState {
+                phase: Pending,
+                published: None,
+                ..state
+            })
+        }
         Published => {
-            let held = since(state.published) >= hold(key, wish);
-            let needed = needed_at_once(keys, key.algorithm);
-            let go = key.record == Record::Present && key.acknowledged && (held || needed);
+            let held = since(state.published) >= hold(key, desired);
+            let needed = needs_urgent_replacement(keys, key.algorithm);
+            let go = key.record == RecordStatus::Present && key.acknowledged && (held || needed);
             match go {
-                true => Next::State(State {
+                true => KeyOutcome::State(KeyState {
                     phase: Active,
                     active: Some(now),
                     ..state
@@ -182,28 +192,31 @@ fn one(wish: &Wish<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Next {
             }
         }
         Active => {
-            let gone =
-                key.record == Record::Absent && since(key.absent_since) >= shorten(GRACE, wish);
+            let gone = key.record == RecordStatus::Absent
+                && since(key.absent_since) >= scale_duration(GRACE, desired);
             to(if gone || !key.readable {
                 Failed
             } else {
                 Active
             })
         }
-        Failed => to(match key.readable && key.record == Record::Present {
+        Failed => to(match key.readable && key.record == RecordStatus::Present {
             true => Active,
             false => Failed,
         }),
         // Its record may have been changed or taken away since.
-        Retiring | Retired if key.imported && wanted && key.readable => Next::State(State::NEW),
+        Retiring | Retired if key.imported && wanted && key.readable => {
+            KeyOutcome::State(KeyState::NEW)
+        }
         Retiring => {
-            let over = since(state.retiring) >= shorten(retire_after(wish), wish);
+            let over = since(state.retiring) >= scale_duration(retire_after(desired), desired);
             to(if over { Retired } else { Retiring })
         }
         Retired => {
-            let over = since(state.retiring) >= shorten(retire_after(wish) + REVOKED_RECORD, wish);
+            let over = since(state.retiring)
+                >= scale_duration(retire_after(desired) + REVOKED_RECORD, desired);
             match over && !(key.imported && listed) {
-                true => Next::Gone,
+                true => KeyOutcome::Gone,
                 false => to(Retired),
             }
         }
@@ -213,8 +226,8 @@ fn one(wish: &Wish<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Next {
 }
 
 /// The domain still asks for keys like this one.
-fn wanted(wish: &Wish<'_>, keys: &[Key], key: &Key) -> bool {
-    let Some(dkim) = wish.dkim else {
+fn wanted(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key) -> bool {
+    let Some(dkim) = desired.dkim else {
         return false;
     };
     // Who changes from one mode to the other goes on signing with what there is until the new keys do.
@@ -238,7 +251,7 @@ fn newer(key: &Key, than: &Key) -> bool {
 
 /// A newer made key of its algorithm is in one of these phases. Keys of a person's own do not follow one another: all that
 /// are named sign.
-fn followed(keys: &[Key], key: &Key, phases: &[KeyPhase]) -> bool {
+fn has_successor(keys: &[Key], key: &Key, phases: &[KeyPhase]) -> bool {
     let follows = |one: &&Key| {
         !one.imported && one.algorithm == key.algorithm && newer(one, key) && !one.revoked
     };
@@ -247,7 +260,7 @@ fn followed(keys: &[Key], key: &Key, phases: &[KeyPhase]) -> bool {
 }
 
 /// A key of the algorithm cannot sign any more, and none else does.
-fn needed_at_once(keys: &[Key], algorithm: DkimAlgorithm) -> bool {
+fn needs_urgent_replacement(keys: &[Key], algorithm: DkimAlgorithm) -> bool {
     let mut of_kind = keys.iter().filter(|key| key.algorithm == algorithm);
     let fallen = |key: &Key| matches!(key.state.phase, KeyPhase::Failed | KeyPhase::Revoked);
     let signs = |key: &Key| key.state.phase == KeyPhase::Active && !key.revoked;
@@ -255,27 +268,31 @@ fn needed_at_once(keys: &[Key], algorithm: DkimAlgorithm) -> bool {
 }
 
 /// How long the record of a key that signed must stay, as declared or as short as may be declared.
-fn retire_after(wish: &Wish<'_>) -> Duration {
-    let days = wish.dkim.map_or(0, |dkim| dkim.retire_after_days);
-    days_long(days.max(RETIRE_AFTER_DAYS_MIN))
+fn retire_after(desired: &DesiredKeys<'_>) -> Duration {
+    let days = desired.dkim.map_or(0, |dkim| dkim.retire_after_days);
+    from_days(days.max(RETIRE_AFTER_DAYS_MIN))
 }
 
 /// From the first sight of a record to the first signature.
-fn hold(key: &Key, wish: &Wish<'_>) -> Duration {
+fn hold(key: &Key, desired: &DesiredKeys<'_>) -> Duration {
     match key.imported {
         // Its record was there before us, or nobody would have such a key.
         true => Duration::ZERO,
-        false => shorten(hold_of(key.ttl), wish),
+        false => scale_duration(hold_for_ttl(key.ttl), desired),
     }
 }
 
-fn hold_of(ttl: u32) -> Duration {
+fn hold_for_ttl(ttl: u32) -> Duration {
     HOLD_MIN.max(Duration::from_secs(2 * u64::from(ttl.min(TTL_MAX))))
 }
 
 /// Algorithms of which a key is to be made now.
-pub fn to_make(wish: &Wish<'_>, keys: &[Key], now: Timestamp) -> Vec<DkimAlgorithm> {
-    let managed = wish.dkim.filter(|dkim| dkim.mode == DkimMode::Managed);
+pub fn algorithms_to_generate(
+    desired: &DesiredKeys<'_>,
+    keys: &[Key],
+    now: Timestamp,
+) -> Vec<DkimAlgorithm> {
+    let managed = desired.dkim.filter(|dkim| dkim.mode == DkimMode::Managed);
     let wanted = managed.into_iter().flat_map(|dkim| &dkim.algorithms);
     let mut missing: Vec<DkimAlgorithm> = wanted
         .copied()
@@ -287,9 +304,10 @@ pub fn to_make(wish: &Wish<'_>, keys: &[Key], now: Timestamp) -> Vec<DkimAlgorit
                 .filter(|key| is_live(key))
                 .reduce(|a, b| if newer(a, b) { a } else { b });
             newest.is_none_or(|key| {
-                let asked = wish.rotate.is_some() && key.rotation.as_deref() != wish.rotate;
-                let due = due(wish, key).is_some_and(|due| due <= now);
-                asked || key.state.phase == KeyPhase::Active && due
+                let requested =
+                    desired.rotate.is_some() && key.rotation.as_deref() != desired.rotate;
+                let due = due(desired, key).is_some_and(|due| due <= now);
+                requested || key.state.phase == KeyPhase::Active && due
             })
         })
         .collect();
@@ -299,12 +317,12 @@ pub fn to_make(wish: &Wish<'_>, keys: &[Key], now: Timestamp) -> Vec<DkimAlgorit
 }
 
 /// When a successor of the key is made; `None`: never by itself.
-pub fn due(wish: &Wish<'_>, key: &Key) -> Option<Timestamp> {
-    let dkim = wish.dkim.filter(|dkim| dkim.rotate_after_days > 0)?;
+pub fn due(desired: &DesiredKeys<'_>, key: &Key) -> Option<Timestamp> {
+    let dkim = desired.dkim.filter(|dkim| dkim.rotate_after_days > 0)?;
     let active = key.state.active.filter(|_| !key.imported)?;
-    let before = hold_of(key.ttl) + HEAD_START;
-    let life = days_long(dkim.rotate_after_days).saturating_sub(before);
-    active.checked_add(shorten(life, wish)).ok()
+    let before = hold_for_ttl(key.ttl) + HEAD_START;
+    let life = from_days(dkim.rotate_after_days).saturating_sub(before);
+    active.checked_add(scale_duration(life, desired)).ok()
 }
 
 /// It signs, or will. One that failed may come back, but whoever took its record away may have meant it: it gets a successor,
@@ -315,22 +333,24 @@ fn is_live(key: &Key) -> bool {
 }
 
 /// How old a look at the key's record may be.
-pub fn look_every(wish: &Wish<'_>, key: &Key, now: Timestamp) -> Duration {
+pub fn check_interval(desired: &DesiredKeys<'_>, key: &Key, now: Timestamp) -> Duration {
     let pause = match key.state.phase {
-        KeyPhase::Pending if age(key.created, now) < HOLD_MIN => LOOK_SOON,
-        KeyPhase::Published => LOOK_SOON * 4,
-        KeyPhase::Active | KeyPhase::Failed if key.absent_since.is_some() => LOOK_SOON * 4,
-        _ => LOOK,
+        KeyPhase::Pending if age(key.created, now) < HOLD_MIN => FAST_CHECK_INTERVAL,
+        KeyPhase::Published => FAST_CHECK_INTERVAL * 4,
+        KeyPhase::Active | KeyPhase::Failed if key.absent_since.is_some() => {
+            FAST_CHECK_INTERVAL * 4
+        }
+        _ => CHECK_INTERVAL,
     };
-    shorten(pause, wish)
+    scale_duration(pause, desired)
 }
 
 /// A time of this file as the wish's clock has it.
-fn shorten(time: Duration, wish: &Wish<'_>) -> Duration {
-    (time / wish.divisor.max(1)).max(SHORTEST)
+fn scale_duration(time: Duration, desired: &DesiredKeys<'_>) -> Duration {
+    (time / desired.divisor.max(1)).max(MIN_SCALED_DURATION)
 }
 
-fn days_long(days: u32) -> Duration {
+fn from_days(days: u32) -> Duration {
     Duration::from_secs(u64::from(days) * 24 * 60 * 60)
 }
 

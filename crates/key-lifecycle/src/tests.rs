@@ -20,85 +20,85 @@ fn key(phase: KeyPhase) -> Key {
         rotation: None,
         revoked: false,
         readable: true,
-        record: Record::Present,
+        record: RecordStatus::Present,
         absent_since: None,
         ttl: 300,
         acknowledged: true,
-        state: State {
+        state: KeyState {
             phase,
-            ..State::NEW
+            ..KeyState::NEW
         },
     }
 }
 
-fn wish(dkim: &DkimSpec) -> Wish<'_> {
-    Wish {
+fn wish(dkim: &DkimSpec) -> DesiredKeys<'_> {
+    DesiredKeys {
         dkim: Some(dkim),
         rotate: None,
         divisor: 1,
     }
 }
 
-fn phase(next: Next) -> Option<KeyPhase> {
+fn phase(next: KeyOutcome) -> Option<KeyPhase> {
     match next {
-        Next::State(state) => Some(state.phase),
-        Next::Gone => None,
+        KeyOutcome::State(state) => Some(state.phase),
+        KeyOutcome::Gone => None,
     }
 }
 
 /// Where a key alone is at a time.
-fn alone(key: &Key, now: i64) -> Option<KeyPhase> {
+fn next_phase(key: &Key, now: i64) -> Option<KeyPhase> {
     let dkim = DkimSpec::default();
     phase(step(&wish(&dkim), std::slice::from_ref(key), at(now))[0])
 }
 
 #[test]
-fn a_record_that_was_not_seen_or_not_answered_for_publishes_nothing() {
+fn key_stays_pending_until_its_record_is_seen() {
     for (record, expected) in [
-        (Record::Absent, KeyPhase::Pending),
-        (Record::Unknown, KeyPhase::Pending),
-        (Record::Present, KeyPhase::Published),
+        (RecordStatus::Absent, KeyPhase::Pending),
+        (RecordStatus::Unknown, KeyPhase::Pending),
+        (RecordStatus::Present, KeyPhase::Published),
     ] {
         let key = Key {
             record,
             ..key(KeyPhase::Pending)
         };
-        assert_eq!(alone(&key, 1), Some(expected), "{record:?}");
+        assert_eq!(next_phase(&key, 1), Some(expected), "{record:?}");
     }
     let unreadable = Key {
         readable: false,
         ..key(KeyPhase::Pending)
     };
-    assert_eq!(alone(&unreadable, 1), Some(KeyPhase::Pending));
+    assert_eq!(next_phase(&unreadable, 1), Some(KeyPhase::Pending));
 }
 
 #[test]
-fn a_key_signs_after_the_hold_with_a_green_look_and_all_nodes_having_it() {
+fn key_activates_after_hold_dns_check_and_acks() {
     let mut seen = key(KeyPhase::Published);
     seen.state.published = Some(at(0));
-    assert_eq!(alone(&seen, 3599), Some(KeyPhase::Published));
-    assert_eq!(alone(&seen, 3600), Some(KeyPhase::Active));
+    assert_eq!(next_phase(&seen, 3599), Some(KeyPhase::Published));
+    assert_eq!(next_phase(&seen, 3600), Some(KeyPhase::Active));
     let slow = Key {
         ttl: 7200,
         ..seen.clone()
     };
-    assert_eq!(alone(&slow, 14_399), Some(KeyPhase::Published));
-    assert_eq!(alone(&slow, 14_400), Some(KeyPhase::Active));
+    assert_eq!(next_phase(&slow, 14_399), Some(KeyPhase::Published));
+    assert_eq!(next_phase(&slow, 14_400), Some(KeyPhase::Active));
     let unacknowledged = Key {
         acknowledged: false,
         ..seen.clone()
     };
-    assert_eq!(alone(&unacknowledged, DAY), Some(KeyPhase::Published));
+    assert_eq!(next_phase(&unacknowledged, DAY), Some(KeyPhase::Published));
     let unanswered = Key {
-        record: Record::Unknown,
+        record: RecordStatus::Unknown,
         ..seen.clone()
     };
-    assert_eq!(alone(&unanswered, DAY), Some(KeyPhase::Published));
+    assert_eq!(next_phase(&unanswered, DAY), Some(KeyPhase::Published));
     let gone = Key {
-        record: Record::Absent,
+        record: RecordStatus::Absent,
         ..seen.clone()
     };
-    assert_eq!(alone(&gone, DAY), Some(KeyPhase::Pending));
+    assert_eq!(next_phase(&gone, DAY), Some(KeyPhase::Pending));
     let dkim = DkimSpec {
         mode: DkimMode::Imported,
         keys: vec![ImportedKey {
@@ -119,30 +119,30 @@ fn a_key_signs_after_the_hold_with_a_green_look_and_all_nodes_having_it() {
 }
 
 #[test]
-fn a_key_whose_record_is_gone_for_an_hour_fails_and_comes_back_with_it() {
+fn key_fails_without_record_and_recovers_with_it() {
     let mut seen = key(KeyPhase::Active);
     seen.state.active = Some(at(0));
-    seen.record = Record::Absent;
+    seen.record = RecordStatus::Absent;
     seen.absent_since = Some(at(1000));
-    assert_eq!(alone(&seen, 1000 + 3599), Some(KeyPhase::Active));
-    assert_eq!(alone(&seen, 1000 + 3600), Some(KeyPhase::Failed));
+    assert_eq!(next_phase(&seen, 1000 + 3599), Some(KeyPhase::Active));
+    assert_eq!(next_phase(&seen, 1000 + 3600), Some(KeyPhase::Failed));
     let unanswered = Key {
-        record: Record::Unknown,
+        record: RecordStatus::Unknown,
         ..seen.clone()
     };
     assert_eq!(
-        alone(&unanswered, DAY),
+        next_phase(&unanswered, DAY),
         Some(KeyPhase::Active),
         "no answer is no absence"
     );
     seen.state.phase = KeyPhase::Failed;
-    assert_eq!(alone(&seen, DAY), Some(KeyPhase::Failed));
-    seen.record = Record::Present;
-    assert_eq!(alone(&seen, DAY), Some(KeyPhase::Active));
+    assert_eq!(next_phase(&seen, DAY), Some(KeyPhase::Failed));
+    seen.record = RecordStatus::Present;
+    assert_eq!(next_phase(&seen, DAY), Some(KeyPhase::Active));
 }
 
 #[test]
-fn a_key_that_ceases_to_sign_keeps_its_record_until_its_mail_is_through() {
+fn retiring_key_keeps_record_while_mail_is_in_transit() {
     let mut old = key(KeyPhase::Active);
     old.state.active = Some(at(0));
     let mut new = Key {
@@ -165,15 +165,15 @@ fn a_key_that_ceases_to_sign_keeps_its_record_until_its_mail_is_through() {
 
     old.state.phase = KeyPhase::Retiring;
     old.state.retiring = Some(at(0));
-    assert_eq!(alone(&old, 14 * DAY - 1), Some(KeyPhase::Retiring));
-    assert_eq!(alone(&old, 14 * DAY), Some(KeyPhase::Retired));
+    assert_eq!(next_phase(&old, 14 * DAY - 1), Some(KeyPhase::Retiring));
+    assert_eq!(next_phase(&old, 14 * DAY), Some(KeyPhase::Retired));
     old.state.phase = KeyPhase::Retired;
-    assert_eq!(alone(&old, 44 * DAY - 1), Some(KeyPhase::Retired));
-    assert_eq!(alone(&old, 44 * DAY), None);
+    assert_eq!(next_phase(&old, 44 * DAY - 1), Some(KeyPhase::Retired));
+    assert_eq!(next_phase(&old, 44 * DAY), None);
 }
 
 #[test]
-fn a_revoked_key_signs_no_more_and_one_that_waits_takes_its_place_at_once() {
+fn revoked_key_is_replaced_immediately() {
     let mut bad = key(KeyPhase::Active);
     bad.state.active = Some(at(0));
     bad.revoked = true;
@@ -194,10 +194,10 @@ fn a_revoked_key_signs_no_more_and_one_that_waits_takes_its_place_at_once() {
         Some(KeyPhase::Active),
         "before its hold is over"
     );
-    assert_eq!(alone(&bad, 31 * DAY - 1), Some(KeyPhase::Revoked));
-    assert_eq!(alone(&bad, 31 * DAY), None);
+    assert_eq!(next_phase(&bad, 31 * DAY - 1), Some(KeyPhase::Revoked));
+    assert_eq!(next_phase(&bad, 31 * DAY), None);
     assert_eq!(
-        to_make(&wish(&dkim), &[bad.clone()], at(DAY)),
+        algorithms_to_generate(&wish(&dkim), &[bad.clone()], at(DAY)),
         [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519]
     );
 
@@ -218,20 +218,26 @@ fn a_revoked_key_signs_no_more_and_one_that_waits_takes_its_place_at_once() {
 }
 
 #[test]
-fn successors_are_made_in_time_once_and_when_a_person_asks() {
+fn successor_is_generated_once_when_due_or_requested() {
     let dkim = DkimSpec {
         algorithms: vec![DkimAlgorithm::RSA2048],
         ..DkimSpec::default()
     };
     let mut wish = wish(&dkim);
-    assert_eq!(to_make(&wish, &[], at(0)), [DkimAlgorithm::RSA2048]);
+    assert_eq!(
+        algorithms_to_generate(&wish, &[], at(0)),
+        [DkimAlgorithm::RSA2048]
+    );
     let mut first = key(KeyPhase::Active);
     first.state.active = Some(at(0));
     let due = 180 * DAY - 2 * 3600;
     assert_eq!(super::due(&wish, &first), Some(at(due)));
-    assert_eq!(to_make(&wish, &[first.clone()], at(due - 1)), []);
     assert_eq!(
-        to_make(&wish, &[first.clone()], at(due)),
+        algorithms_to_generate(&wish, &[first.clone()], at(due - 1)),
+        []
+    );
+    assert_eq!(
+        algorithms_to_generate(&wish, &[first.clone()], at(due)),
         [DkimAlgorithm::RSA2048]
     );
     let second = Key {
@@ -240,27 +246,33 @@ fn successors_are_made_in_time_once_and_when_a_person_asks() {
         ..key(KeyPhase::Pending)
     };
     assert_eq!(
-        to_make(&wish, &[first.clone(), second.clone()], at(due)),
+        algorithms_to_generate(&wish, &[first.clone(), second.clone()], at(due)),
         []
     );
 
     wish.rotate = Some("now");
     assert_eq!(
-        to_make(&wish, &[first.clone()], at(1)),
+        algorithms_to_generate(&wish, &[first.clone()], at(1)),
         [DkimAlgorithm::RSA2048]
     );
     let second = Key {
         rotation: Some("now".into()),
         ..second
     };
-    assert_eq!(to_make(&wish, &[first.clone(), second], at(1)), []);
+    assert_eq!(
+        algorithms_to_generate(&wish, &[first.clone(), second], at(1)),
+        []
+    );
     wish.rotate = None;
     wish.divisor = 86_400;
-    assert_eq!(to_make(&wish, &[first], at(180)), [DkimAlgorithm::RSA2048]);
+    assert_eq!(
+        algorithms_to_generate(&wish, &[first], at(180)),
+        [DkimAlgorithm::RSA2048]
+    );
 }
 
 #[test]
-fn who_changes_the_mode_goes_on_signing_until_the_other_keys_do() {
+fn mode_change_keeps_signing_until_new_keys_are_active() {
     let mut made = key(KeyPhase::Active);
     made.state.active = Some(at(0));
     let dkim = DkimSpec {
@@ -296,7 +308,7 @@ fn who_changes_the_mode_goes_on_signing_until_the_other_keys_do() {
 
 /// It was withdrawn for a day, or for a year, and nothing led back: mail stayed unsigned while its key was named.
 #[test]
-fn a_key_of_ones_own_that_was_withdrawn_signs_again_when_it_is_named_again() {
+fn withdrawn_imported_key_signs_again_when_relisted() {
     let dkim = DkimSpec {
         mode: DkimMode::Imported,
         keys: vec![ImportedKey {
@@ -318,8 +330,8 @@ fn a_key_of_ones_own_that_was_withdrawn_signs_again_when_it_is_named_again() {
         at(now),
     )[0]
     {
-        Next::State(state) => state,
-        Next::Gone => panic!("its object stays"),
+        KeyOutcome::State(state) => state,
+        KeyOutcome::Gone => panic!("its object stays"),
     };
     own.state = once(
         &DkimSpec {
@@ -350,7 +362,7 @@ fn a_key_of_ones_own_that_was_withdrawn_signs_again_when_it_is_named_again() {
         };
         assert_eq!(once(&managed, &made, now).phase, phase);
         own.state = once(&dkim, &own, now);
-        assert_eq!(own.state, State::NEW);
+        assert_eq!(own.state, KeyState::NEW);
         for next in [KeyPhase::Published, KeyPhase::Active] {
             own.state = once(&dkim, &own, now);
             assert_eq!(own.state.phase, next);
@@ -360,7 +372,7 @@ fn a_key_of_ones_own_that_was_withdrawn_signs_again_when_it_is_named_again() {
 
 /// A day in the life of a domain whose owner publishes what is shown, late or early.
 #[derive(Clone, Debug)]
-struct Chance {
+struct Scenario {
     /// Seconds between two looks.
     pause: i64,
     /// Records are published so many seconds after a key was made.
@@ -376,7 +388,7 @@ proptest! {
     fn a_domain_signs_without_a_gap_for_years_and_no_record_goes_too_soon(
         pause in 600_i64..20_000, delay in 0_i64..(3 * DAY), silent in 0_u32..60, slow in 0_u32..60, seed: u64,
     ) {
-        let chance = Chance { pause, delay, silent, slow };
+        let chance = Scenario { pause, delay, silent, slow };
         let mut random = seed | 1;
         let mut roll = |percent: u32| {
             random ^= random << 13; random ^= random >> 7; random ^= random << 17;
@@ -391,16 +403,16 @@ proptest! {
         let mut now = 0;
         while now < 250 * DAY {
             let time = at(now);
-            for algorithm in to_make(&wish, &keys, time) {
+            for algorithm in algorithms_to_generate(&wish, &keys, time) {
                 let selector = resource::dkim::selector("pr", &(now / DAY).to_string(), algorithm, |name| keys.iter().any(|key| key.selector == name));
                 keys.push(Key { algorithm, selector, created: time, ..key(KeyPhase::Pending) });
             }
             for key in &mut keys {
                 let published = now >= key.created.as_second() + chance.delay;
                 key.record = match published {
-                    _ if roll(chance.silent) => Record::Unknown,
-                    true => Record::Present,
-                    false => Record::Absent,
+                    _ if roll(chance.silent) => RecordStatus::Unknown,
+                    true => RecordStatus::Present,
+                    false => RecordStatus::Absent,
                 };
                 key.acknowledged = !roll(chance.slow);
             }
@@ -409,18 +421,18 @@ proptest! {
             let mut after = Vec::new();
             for (key, next) in keys.into_iter().zip(next) {
                 match next {
-                    Next::State(state) => {
+                    KeyOutcome::State(state) => {
                         if state.phase == KeyPhase::Active && key.state.phase != KeyPhase::Active {
-                            prop_assert_eq!(key.record, Record::Present);
+                            prop_assert_eq!(key.record, RecordStatus::Present);
                             prop_assert!(key.acknowledged);
                             prop_assert!(age(key.state.published.expect("it was"), time) >= HOLD_MIN);
                         }
                         after.push(Key { state, ..key });
                     }
-                    Next::Gone => {
+                    KeyOutcome::Gone => {
                         let last = last_signature.iter().find(|(selector, _)| *selector == key.selector);
                         let quiet = last.map(|(_, last)| age(*last, time));
-                        prop_assert!(quiet.is_none_or(|quiet| quiet >= days_long(14 + 30)), "{} went after {quiet:?}", key.selector);
+                        prop_assert!(quiet.is_none_or(|quiet| quiet >= from_days(14 + 30)), "{} went after {quiet:?}", key.selector);
                         retired += 1;
                     }
                 }

@@ -11,49 +11,49 @@ pub(crate) struct Block {
     /// Its headers say that it is encrypted (as OpenSSL wrote keys before PKCS#8).
     pub encrypted: bool,
     /// `None`: its text is damaged.
-    pub octets: Option<Vec<u8>>,
+    pub bytes: Option<Vec<u8>>,
 }
 
 /// All blocks of a file's text, in their order. A text without any may be base64 of one that has some.
 pub(crate) fn blocks(text: &str) -> Vec<Block> {
-    let found = plain(text);
+    let found = parse_blocks(text);
     match found.is_empty() {
-        true => text::unwrapped(text)
+        true => text::decode_embedded_pem(text)
             .iter()
-            .flat_map(|text| plain(text))
+            .flat_map(|text| parse_blocks(text))
             .collect(),
         false => found,
     }
 }
 
 /// Where blocks lie in a text.
-pub(crate) fn places(text: &str) -> Vec<Range<usize>> {
-    lay_out(&text.to_ascii_uppercase())
+pub(crate) fn block_ranges(text: &str) -> Vec<Range<usize>> {
+    find_blocks(&text.to_ascii_uppercase())
         .map(|found| found.begin.start..found.after)
         .collect()
 }
 
-fn plain(text: &str) -> Vec<Block> {
-    let block = |found: Place<'_>| {
+fn parse_blocks(text: &str) -> Vec<Block> {
+    let block = |found: BlockSpan<'_>| {
         let body = &text[found.begin.end..found.body_end];
         Block {
             label: found.begin.label.into(),
             encrypted: body.contains("ENCRYPTED"),
-            octets: content(body),
+            bytes: decode_body(body),
         }
     };
     // Changes no octet's place: only ASCII is changed.
-    lay_out(&text.to_ascii_uppercase()).map(block).collect()
+    find_blocks(&text.to_ascii_uppercase()).map(block).collect()
 }
 
 /// Where the parts of a block lie.
-struct Place<'a> {
+struct BlockSpan<'a> {
     begin: Marker<'a>,
     body_end: usize,
     after: usize,
 }
 
-fn lay_out(upper: &str) -> impl Iterator<Item = Place<'_>> {
+fn find_blocks(upper: &str) -> impl Iterator<Item = BlockSpan<'_>> {
     let mut at = 0;
     std::iter::from_fn(move || {
         let begin = marker(upper, at, "BEGIN ")?;
@@ -63,7 +63,7 @@ fn lay_out(upper: &str) -> impl Iterator<Item = Place<'_>> {
         let end = marker(&upper[..limit], begin.end, "END ");
         let (body_end, after) = end.map_or((next, next), |end| (end.start, end.end));
         at = after;
-        Some(Place {
+        Some(BlockSpan {
             begin,
             body_end,
             after,
@@ -103,7 +103,7 @@ fn marker<'a>(upper: &'a str, from: usize, word: &str) -> Option<Marker<'a>> {
 }
 
 /// The octets of a block's text. Headers are lines with a colon.
-fn content(body: &str) -> Option<Vec<u8>> {
+fn decode_body(body: &str) -> Option<Vec<u8>> {
     let text = unescaped(body);
     let lines = text.split('\n').filter(|line| !line.contains(':'));
     base64::decode(&lines.collect::<String>())

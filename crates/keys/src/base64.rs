@@ -14,7 +14,7 @@ const LENIENT: GeneralPurpose = GeneralPurpose::new(
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     let mut text: Vec<u8> = text
         .bytes()
-        .filter(|octet| !octet.is_ascii_whitespace())
+        .filter(|byte| !byte.is_ascii_whitespace())
         .collect();
     while text.last() == Some(&b'=') {
         text.pop();
@@ -27,13 +27,13 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 /// The text of octets, on one line.
-pub fn encode(octets: &[u8]) -> String {
-    STANDARD.encode(octets)
+pub fn encode(bytes: &[u8]) -> String {
+    STANDARD.encode(bytes)
 }
 
 /// An octet is one of the alphabet's 64.
-pub(crate) fn is_digit(octet: u8) -> bool {
-    octet.is_ascii_alphanumeric() || matches!(octet, b'+' | b'/')
+pub(crate) fn is_digit(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/')
 }
 
 #[cfg(test)]
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_read_in_all_forms() {
-        for (text, octets) in [
+    fn decode_ignores_whitespace_and_padding() {
+        for (text, bytes) in [
             ("", ""),
             ("Zg==", "f"),
             ("Zm9vYg", "foob"),
@@ -50,7 +50,7 @@ mod tests {
             (" Zm9v\r\n\tYmFy ", "foobar"),
             ("Zm9vY", "foo"),
         ] {
-            assert_eq!(decode(text).as_deref(), Some(octets.as_bytes()), "{text}");
+            assert_eq!(decode(text).as_deref(), Some(bytes.as_bytes()), "{text}");
         }
         for text in ["Zm9v*", "Zg==Zg", "*"] {
             assert_eq!(decode(text), None, "{text}");

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name, X509Version};
 
-use crate::Fault;
+use crate::KeyError;
 use crate::private::{Content, contents};
 
 /// A certificate, and what is asked of it outside of a handshake.
@@ -28,12 +28,12 @@ pub struct Certificate {
     /// Its public key, a SubjectPublicKeyInfo in DER.
     pub public_key: Vec<u8>,
     /// The subject's and the issuer's name in DER, by which a chain is found.
-    links: [Vec<u8>; 2],
+    subject_and_issuer: [Vec<u8>; 2],
 }
 
 impl Certificate {
     /// `None`: it cannot be read.
-    pub fn of(der: &[u8]) -> Option<Certificate> {
+    pub fn from_der(der: &[u8]) -> Option<Certificate> {
         let (_, found) = X509Certificate::from_der(der).ok()?;
         let alternative = found.subject_alternative_name().ok()?;
         let common = |name: &X509Name<'_>| {
@@ -59,7 +59,7 @@ impl Certificate {
             not_after: found.validity().not_after.timestamp(),
             is_ca: found.is_ca() || found.version() == X509Version::V1,
             public_key: found.public_key().raw.into(),
-            links: [
+            subject_and_issuer: [
                 found.subject().as_raw().into(),
                 found.issuer().as_raw().into(),
             ],
@@ -68,17 +68,17 @@ impl Certificate {
 
     /// It names itself as its maker: a root, or one that somebody made alone.
     pub fn is_self_signed(&self) -> bool {
-        self.links[0] == self.links[1]
+        self.subject_and_issuer[0] == self.subject_and_issuer[1]
     }
 
     /// `other` names this one as its maker.
-    pub fn made(&self, other: &Certificate) -> bool {
-        self.links[0] == other.links[1]
+    pub fn is_issuer_of(&self, other: &Certificate) -> bool {
+        self.subject_and_issuer[0] == other.subject_and_issuer[1]
     }
 
     /// The name of its maker in DER.
     pub fn issuer_der(&self) -> &[u8] {
-        &self.links[1]
+        &self.subject_and_issuer[1]
     }
 }
 
@@ -96,9 +96,9 @@ fn printable(text: &str) -> String {
 fn name(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some(printable(&name.to_ascii_lowercase())),
-        GeneralName::IPAddress(octets) => {
-            let v4 = <[u8; 4]>::try_from(*octets).map(IpAddr::from);
-            let address = v4.or_else(|_| <[u8; 16]>::try_from(*octets).map(IpAddr::from));
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
             address.ok().map(|address| address.to_string())
         }
         _ => None,
@@ -109,34 +109,36 @@ fn name(name: &GeneralName<'_>) -> Option<String> {
 ///
 /// # Errors
 /// What the file holds instead, or that one of them is damaged.
-pub fn certificates(octets: &[u8]) -> Result<Vec<Certificate>, Fault> {
+pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, KeyError> {
     let mut found = Vec::new();
     let mut other = None;
-    for content in contents(octets)? {
+    for content in contents(bytes)? {
         match content {
-            Content::Certificate(der) => found.push(Certificate::of(&der).ok_or(Fault::Damaged)?),
-            Content::Private(_) | Content::Not(Fault::Encrypted | Fault::OpenSsh) => {
-                other = Some(Fault::KeyForCertificate);
+            Content::Certificate(der) => {
+                found.push(Certificate::from_der(&der).ok_or(KeyError::Damaged)?)
             }
-            Content::Not(fault @ (Fault::Damaged | Fault::Cut)) => return Err(fault),
-            Content::Not(Fault::Public) => other = other.or(Some(Fault::Other)),
+            Content::Private(_) | Content::Not(KeyError::Encrypted | KeyError::OpenSsh) => {
+                other = Some(KeyError::KeyForCertificate);
+            }
+            Content::Not(fault @ (KeyError::Damaged | KeyError::Cut)) => return Err(fault),
+            Content::Not(KeyError::PublicKey) => other = other.or(Some(KeyError::Other)),
             Content::Not(fault) => other = other.or(Some(fault)),
         }
     }
     match found.is_empty() {
-        true => Err(other.unwrap_or(Fault::NoPem)),
+        true => Err(other.unwrap_or(KeyError::NoPem)),
         false => Ok(found),
     }
 }
 
 /// The chain of the certificate that has this public key, each followed by its maker's, as TLS wants it.
 /// Those that are not of it come behind; `None`: no certificate has the key.
-pub fn in_order(public_key: &[u8], mut all: Vec<Certificate>) -> Option<Vec<Certificate>> {
+pub fn order_chain(public_key: &[u8], mut all: Vec<Certificate>) -> Option<Vec<Certificate>> {
     let own = all.iter().position(|one| one.public_key == public_key)?;
     let mut chain = vec![all.remove(own)];
     while let Some(last) = chain.last()
         && !last.is_self_signed()
-        && let Some(next) = all.iter().position(|one| one.made(last))
+        && let Some(next) = all.iter().position(|one| one.is_issuer_of(last))
     {
         chain.push(all.remove(next));
     }

@@ -19,54 +19,54 @@ pub(crate) struct Element<'a> {
     pub tag: u8,
     pub content: &'a [u8],
     /// With its tag and length.
-    pub whole: &'a [u8],
+    pub encoded: &'a [u8],
 }
 
 /// Why there is no element.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Not {
+pub(crate) enum DerError {
     /// There are fewer octets than it says.
     Whole,
     /// It is no DER.
-    Der,
+    Invalid,
 }
 
 /// The first element, and what is behind it.
-pub(crate) fn first(octets: &[u8]) -> Result<(Element<'_>, &[u8]), Not> {
-    let [tag, length, rest @ ..] = octets else {
-        return Err(if octets.is_empty() {
-            Not::Der
+pub(crate) fn parse_first(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), DerError> {
+    let [tag, length, rest @ ..] = bytes else {
+        return Err(if bytes.is_empty() {
+            DerError::Invalid
         } else {
-            Not::Whole
+            DerError::Whole
         });
     };
     let (length, rest) = match usize::from(*length) {
         short @ 0..=0x7f => (short, rest),
         // Nothing here has a length of more than four octets.
         long @ 0x81..=0x84 => {
-            let (length, rest) = rest.split_at_checked(long - 0x80).ok_or(Not::Whole)?;
-            let add = |sum: usize, octet: &u8| sum << 8 | usize::from(*octet);
+            let (length, rest) = rest.split_at_checked(long - 0x80).ok_or(DerError::Whole)?;
+            let add = |sum: usize, byte: &u8| sum << 8 | usize::from(*byte);
             (length.iter().fold(0, add), rest)
         }
-        _ => return Err(Not::Der),
+        _ => return Err(DerError::Invalid),
     };
-    let (content, after) = rest.split_at_checked(length).ok_or(Not::Whole)?;
-    let whole = &octets[..octets.len() - after.len()];
+    let (content, after) = rest.split_at_checked(length).ok_or(DerError::Whole)?;
+    let whole = &bytes[..bytes.len() - after.len()];
     let tag = *tag;
     Ok((
         Element {
             tag,
             content,
-            whole,
+            encoded: whole,
         },
         after,
     ))
 }
 
 /// The elements of a sequence's content; those behind a damaged one are left out.
-pub(crate) fn all(mut content: &[u8]) -> Vec<Element<'_>> {
+pub(crate) fn parse_all(mut content: &[u8]) -> Vec<Element<'_>> {
     let mut found = Vec::new();
-    while let Ok((element, rest)) = first(content) {
+    while let Ok((element, rest)) = parse_first(content) {
         found.push(element);
         content = rest;
     }
@@ -80,7 +80,7 @@ pub(crate) fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let length = content.len().to_be_bytes();
     let short = length
         .iter()
-        .position(|octet| *octet != 0)
+        .position(|byte| *byte != 0)
         .unwrap_or(length.len() - 1);
     match content.len() {
         0..0x80 => out.push(content.len() as u8),

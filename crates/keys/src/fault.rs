@@ -2,7 +2,7 @@
 
 /// The cause, and what to do. It holds nothing of what was read but numbers, so no text that is made of it can give a key away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum KeyError {
     /// No octets, or white space only.
     #[error("is empty; put the text there that begins with -----BEGIN")]
     Empty,
@@ -29,7 +29,7 @@ pub enum Fault {
     Encrypted,
     /// The public half.
     #[error("holds a public key; the private key that belongs to it is needed here")]
-    Public,
+    PublicKey,
     /// A certificate where a key should be.
     #[error("holds a certificate and no private key; put its private key there")]
     CertificateForKey,

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::hide::shown_path as shown;
-use crate::{Certificate, Fault, PrivateKey, certificates, private_key, text};
+use crate::hide::redacted_path as shown;
+use crate::{Certificate, KeyError, PrivateKey, certificates, private_key, text};
 
 /// Octets of a file at most: all CAs that browsers know have 250 KiB, and an RSA key of 8192 bits has 6.
-const FILE_OCTETS_MAX: u64 = 1 << 20;
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A file that cannot be used. The text names the file, the cause, and what to do.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub enum FileError {
         /// Which file.
         path: PathBuf,
         /// What is wrong with it.
-        fault: Fault,
+        fault: KeyError,
     },
 }
 
@@ -36,7 +36,7 @@ pub enum FileError {
 /// # Errors
 /// It cannot be read, or holds something else.
 pub fn read_private_key(path: &Path) -> Result<PrivateKey, FileError> {
-    private_key(&read_limited(path)?).map_err(|fault| wrong(path, fault))
+    private_key(&read_limited(path)?).map_err(|fault| content_error(path, fault))
 }
 
 /// All certificates of a file, at least one.
@@ -44,7 +44,7 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKey, FileError> {
 /// # Errors
 /// It cannot be read, or holds something else.
 pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>, FileError> {
-    certificates(&read_limited(path)?).map_err(|fault| wrong(path, fault))
+    certificates(&read_limited(path)?).map_err(|fault| content_error(path, fault))
 }
 
 /// The text of a file that holds keys or certificates, to be written elsewhere.
@@ -52,7 +52,7 @@ pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>, FileError> {
 /// # Errors
 /// It cannot be read, or is longer than any such file.
 pub fn read_text(path: &Path) -> Result<String, FileError> {
-    read_limited(path).map(|octets| text::of(&octets))
+    read_limited(path).map(|bytes| text::decode(&bytes))
 }
 
 /// The octets of a file that holds keys or certificates; also of one that is a pipe.
@@ -60,20 +60,20 @@ pub fn read_text(path: &Path) -> Result<String, FileError> {
 /// # Errors
 /// It cannot be read, or is longer than any such file.
 pub fn read_limited(path: &Path) -> Result<Vec<u8>, FileError> {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     File::open(path)
-        .and_then(|file| file.take(FILE_OCTETS_MAX + 1).read_to_end(&mut octets))
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|source| FileError::Read {
             path: path.into(),
             source,
         })?;
-    match octets.len() as u64 > FILE_OCTETS_MAX {
-        true => Err(wrong(path, Fault::TooLong(FILE_OCTETS_MAX))),
-        false => Ok(octets),
+    match bytes.len() as u64 > FILE_BYTES_MAX {
+        true => Err(content_error(path, KeyError::TooLong(FILE_BYTES_MAX))),
+        false => Ok(bytes),
     }
 }
 
-fn wrong(path: &Path, fault: Fault) -> FileError {
+fn content_error(path: &Path, fault: KeyError) -> FileError {
     FileError::Content {
         path: path.into(),
         fault,

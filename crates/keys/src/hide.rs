@@ -15,31 +15,31 @@ const CHANGES_MIN: usize = 13;
 /// Of a sealing key in hexadecimal.
 const SEALING_KEY_DIGITS: usize = 64;
 /// What stands in the place of a key.
-const HIDDEN: &str = "(hidden: this may be a key)";
+const REDACTED: &str = "(hidden: this may be a key)";
 
 /// A path as an error shows it. A setting that wants one was given the key itself: that is no path to be printed.
-pub fn shown_path(path: &Path) -> String {
+pub fn redacted_path(path: &Path) -> String {
     let text = path.display().to_string();
     // A sealing key in hexadecimal looks like a digest elsewhere.
     let is_key = |name: &str| {
-        name.len() == SEALING_KEY_DIGITS && name.bytes().all(|octet| octet.is_ascii_hexdigit())
+        name.len() == SEALING_KEY_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
     };
     let names = text
         .split('/')
-        .map(|name| if is_key(name) { HIDDEN } else { name });
-    hide(&names.collect::<Vec<_>>().join("/")).into_owned()
+        .map(|name| if is_key(name) { REDACTED } else { name });
+    redact_keys(&names.collect::<Vec<_>>().join("/")).into_owned()
 }
 
 /// The text without what may be a private key: PEM blocks, and long runs of base64.
-pub fn hide(text: &str) -> Cow<'_, str> {
-    let mut places = armor::places(text);
-    places.extend(runs(text));
+pub fn redact_keys(text: &str) -> Cow<'_, str> {
+    let mut places = armor::block_ranges(text);
+    places.extend(key_like_ranges(text));
     places.sort_by_key(|place| place.start);
     let (mut out, mut kept) = (String::new(), 0);
     for place in &places {
         if place.start >= kept {
             out.push_str(&text[kept..place.start]);
-            out.push_str(HIDDEN);
+            out.push_str(REDACTED);
         }
         kept = kept.max(place.end);
     }
@@ -50,7 +50,7 @@ pub fn hide(text: &str) -> Cow<'_, str> {
 }
 
 /// Long runs of base64.
-fn runs(text: &str) -> Vec<Range<usize>> {
+fn key_like_ranges(text: &str) -> Vec<Range<usize>> {
     let is_base64 = |c: char| u8::try_from(c).is_ok_and(base64::is_digit);
     let mut at = 0;
     let parts = text.split_inclusive(|c| !is_base64(c)).map(|part| {
@@ -59,7 +59,7 @@ fn runs(text: &str) -> Vec<Range<usize>> {
         start..start + part.trim_end_matches(|c| !is_base64(c)).len()
     });
     let key_of = |run: Range<usize>| {
-        let key = key_in(&text[run.clone()])?;
+        let key = find_key_in_run(&text[run.clone()])?;
         Some(run.start + key.start..with_last_line(text, run.start + key.end))
     };
     parts.filter_map(key_of).collect()
@@ -87,9 +87,9 @@ fn with_last_line(text: &str, end: usize) -> usize {
 }
 
 /// Where a key lies in a run, which may be a path with a key among its names. Whole names are hidden: a slash may also be the key's own.
-fn key_in(run: &str) -> Option<Range<usize>> {
+fn find_key_in_run(run: &str) -> Option<Range<usize>> {
     let mut keys =
-        (run.as_bytes().windows(RUN_MIN).enumerate()).filter(|(_, part)| is_chance(part));
+        (run.as_bytes().windows(RUN_MIN).enumerate()).filter(|(_, part)| looks_random(part));
     let (first, _) = keys.next()?;
     let (last, _) = keys.next_back().unwrap_or((first, &[]));
     let last = last + RUN_MIN;
@@ -101,14 +101,14 @@ fn key_in(run: &str) -> Option<Range<usize>> {
 }
 
 /// Chance wrote these characters, and no person.
-fn is_chance(part: &[u8]) -> bool {
-    let kind = |octet: &u8| match octet {
+fn looks_random(part: &[u8]) -> bool {
+    let kind = |byte: &u8| match byte {
         b'a'..=b'z' => Some(0),
         b'A'..=b'Z' => Some(1),
         b'0'..=b'9' => Some(2),
         _ => None,
     };
-    let has = |wanted| part.iter().any(|octet| kind(octet) == Some(wanted));
+    let has = |wanted| part.iter().any(|byte| kind(byte) == Some(wanted));
     let changes = part.windows(2).filter(|two| {
         let kinds = kind(&two[0]).zip(kind(&two[1]));
         kinds.is_some_and(|(one, next)| one != next)
@@ -122,50 +122,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_go_and_all_else_stays() {
+    fn redacts_keys_and_keeps_other_text() {
         let key = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
         for (text, expected) in [
             (
                 format!(
                     "invalid type: string \"-----BEGIN PRIVATE KEY-----\\n{key}\\n-----END PRIVATE KEY-----\\n\", expected a list"
                 ),
-                format!("invalid type: string \"{HIDDEN}\\n\", expected a list"),
+                format!("invalid type: string \"{REDACTED}\\n\", expected a list"),
             ),
             (
                 format!("`{key}` is no name"),
-                format!("`{HIDDEN}` is no name"),
+                format!("`{REDACTED}` is no name"),
             ),
             (
                 "-----BEGIN PRIVATE KEY-----\nMC4C".to_owned(),
-                HIDDEN.to_owned(),
+                REDACTED.to_owned(),
             ),
             // Lines without a frame, the last one short.
             (
                 format!("`{key}\n  Ab3dE5gH==` is no name, and\\nthis stays"),
-                format!("`{HIDDEN}` is no name, and\\nthis stays"),
+                format!("`{REDACTED}` is no name, and\\nthis stays"),
             ),
             (
                 format!("{key}\nis no name"),
-                format!("{HIDDEN}\nis no name"),
+                format!("{REDACTED}\nis no name"),
             ),
             // The name of a directory, however long the path is.
             (
                 format!("/srv/a/b/c/d/e/f/g/h/mail/relay/conf/secrets/{key}/private.key is empty"),
-                format!("/srv/a/b/c/d/e/f/g/h/mail/relay/{HIDDEN}.key is empty"),
+                format!("/srv/a/b/c/d/e/f/g/h/mail/relay/{REDACTED}.key is empty"),
             ),
         ] {
-            assert_eq!(hide(&text), expected);
+            assert_eq!(redact_keys(&text), expected);
         }
         let sealing = "3f79bb7b435b05321651daefd374cdc681dc06faa65e374e38337b88ca046dea";
         let path = format!("seal/{sealing}/1");
-        assert_eq!(shown_path(Path::new(&path)), format!("seal/{HIDDEN}/1"));
+        assert_eq!(
+            redacted_path(Path::new(&path)),
+            format!("seal/{REDACTED}/1")
+        );
         for plain in [
             "cannot read /srv/Alice/Postroad/data/secrets/shop/Example/private/key: No such file",
             "cannot read /Users/JohnAppleseed/Documents/MailRelayConfiguration2026/resources",
             "01JFCZP8Q5N6H2W7R0X4T9K3MD to bob@shop.example: 550 5.1.1 no such user",
             "3f79bb7b435b05321651daefd374cdc681dc06faa65e374e38337b88ca046dea",
         ] {
-            assert!(matches!(hide(plain), Cow::Borrowed(_)), "{plain}");
+            assert!(matches!(redact_keys(plain), Cow::Borrowed(_)), "{plain}");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Private keys and certificates as people have them. Every part of the program that reads one reads it here, so that a file that works in
-//! one place works in all, and no octet of a key gets into an error: what a [`Fault`] holds is numbers.
+//! one place works in all, and no octet of a key gets into an error: what a [`KeyError`] holds is numbers.
 //!
 //! ```text
 //! text.rs         octets of a file to text: UTF-8, UTF-16, BOM, and base64 of the whole
@@ -27,14 +27,14 @@ mod sealing;
 mod stamp;
 mod text;
 
-pub use certificate::{Certificate, certificates, in_order};
-pub use fault::Fault;
+pub use certificate::{Certificate, certificates, order_chain};
+pub use fault::KeyError;
 pub use file::{FileError, read_certificates, read_limited, read_private_key, read_text};
-pub use hide::{hide, shown_path};
-pub use private::{Kind, PrivateKey, private_key, private_keys, private_pem};
+pub use hide::{redact_keys, redacted_path};
+pub use private::{KeyAlgorithm, PrivateKey, private_key, private_keys, private_pem};
 pub use role::Role;
 pub use sealing::sealing_key;
-pub use stamp::Stamp;
+pub use stamp::FileStamp;
 
 #[cfg(test)]
 mod tests;

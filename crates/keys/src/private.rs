@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::der::{self, CONTEXT_0, INTEGER, Not, OCTET_STRING, OID, SEQUENCE};
-use crate::{Fault, armor, base64, text};
+use crate::der::{self, CONTEXT_0, DerError, INTEGER, OCTET_STRING, OID, SEQUENCE};
+use crate::{KeyError, armor, base64, text};
 
 /// `rsaEncryption`, 1.2.840.113549.1.1.1
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
@@ -18,7 +18,7 @@ const ZERO: &[u8] = &[INTEGER, 1, 0];
 
 /// What a private key can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum KeyAlgorithm {
     /// RSA with so many bits.
     Rsa(usize),
     /// Ed25519.
@@ -32,13 +32,13 @@ pub enum Kind {
 /// A private key. It is not printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey {
-    kind: Kind,
+    kind: KeyAlgorithm,
     pkcs8: Vec<u8>,
 }
 
 impl PrivateKey {
     /// Its algorithm.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> KeyAlgorithm {
         self.kind
     }
 
@@ -56,14 +56,14 @@ impl PrivateKey {
     ///
     /// # Errors
     /// Why not.
-    pub fn check_for_dkim(&self) -> Result<(), Fault> {
+    pub fn check_for_dkim(&self) -> Result<(), KeyError> {
         match self.kind {
-            Kind::Ed25519 | Kind::Rsa(2048..=8192) => Ok(()),
-            Kind::Rsa(bits @ ..1024) => Err(Fault::TooShortToVerify(bits)),
-            Kind::Rsa(bits @ ..2048) => Err(Fault::TooShortToSign(bits)),
-            Kind::Rsa(bits) => Err(Fault::TooManyBits(bits)),
-            Kind::Ec => Err(Fault::EcForDkim),
-            Kind::Other => Err(Fault::OtherForDkim),
+            KeyAlgorithm::Ed25519 | KeyAlgorithm::Rsa(2048..=8192) => Ok(()),
+            KeyAlgorithm::Rsa(bits @ ..1024) => Err(KeyError::TooShortToVerify(bits)),
+            KeyAlgorithm::Rsa(bits @ ..2048) => Err(KeyError::TooShortToSign(bits)),
+            KeyAlgorithm::Rsa(bits) => Err(KeyError::TooManyBits(bits)),
+            KeyAlgorithm::Ec => Err(KeyError::EcForDkim),
+            KeyAlgorithm::Other => Err(KeyError::OtherForDkim),
         }
     }
 }
@@ -79,20 +79,20 @@ impl fmt::Debug for PrivateKey {
 ///
 /// # Errors
 /// What the file holds instead.
-pub fn private_key(octets: &[u8]) -> Result<PrivateKey, Fault> {
+pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, KeyError> {
     let mut fault = None;
-    for content in contents(octets)? {
+    for content in contents(bytes)? {
         match content {
             Content::Private(key) => return Ok(key),
             // Parameters of a curve stand before its key; the first thing that says more names the fault.
             other => {
                 fault = fault
-                    .filter(|fault| *fault != Fault::Other)
-                    .or(Some(other.instead_of_a_key()))
+                    .filter(|fault| *fault != KeyError::Other)
+                    .or(Some(other.missing_key_error()))
             }
         }
     }
-    Err(fault.unwrap_or(Fault::NoPem))
+    Err(fault.unwrap_or(KeyError::NoPem))
 }
 
 /// All usable private keys of a file's bytes, in their order.
@@ -123,57 +123,57 @@ pub(crate) enum Content {
     Private(PrivateKey),
     Certificate(Vec<u8>),
     /// None of both.
-    Not(Fault),
+    Not(KeyError),
 }
 
 impl Content {
-    fn instead_of_a_key(&self) -> Fault {
+    fn missing_key_error(&self) -> KeyError {
         match self {
-            Content::Private(_) => Fault::Other,
-            Content::Certificate(_) => Fault::CertificateForKey,
+            Content::Private(_) => KeyError::Other,
+            Content::Certificate(_) => KeyError::CertificateForKey,
             Content::Not(fault) => *fault,
         }
     }
 }
 
 /// What a file holds, in its order.
-pub(crate) fn contents(octets: &[u8]) -> Result<Vec<Content>, Fault> {
-    if let Ok((element, _)) = der::first(octets)
+pub(crate) fn contents(bytes: &[u8]) -> Result<Vec<Content>, KeyError> {
+    if let Ok((element, _)) = der::parse_first(bytes)
         && element.tag == SEQUENCE
-        && !matches!(content(element.whole), Content::Not(Fault::Other))
+        && !matches!(content(element.encoded), Content::Not(KeyError::Other))
     {
-        return Ok(vec![content(element.whole)]);
+        return Ok(vec![content(element.encoded)]);
     }
-    let text = text::of(octets);
+    let text = text::decode(bytes);
     if text
         .trim_matches(|c: char| c.is_whitespace() || c.is_control() || c == '\u{feff}')
         .is_empty()
     {
-        return Err(Fault::Empty);
+        return Err(KeyError::Empty);
     }
     let blocks = armor::blocks(&text);
     if blocks.is_empty() {
         // The base64 of a key alone, as DKIM tools of other mail servers keep it.
         return match base64::decode(text.trim_start_matches('\u{feff}'))
-            .map(|octets| content(&octets))
+            .map(|bytes| content(&bytes))
         {
-            Some(Content::Not(Fault::Other | Fault::Damaged | Fault::Cut)) | None => {
-                Err(Fault::NoPem)
+            Some(Content::Not(KeyError::Other | KeyError::Damaged | KeyError::Cut)) | None => {
+                Err(KeyError::NoPem)
             }
             Some(found) => Ok(vec![found]),
         };
     }
-    Ok(blocks.iter().map(in_block).collect())
+    Ok(blocks.iter().map(classify_block).collect())
 }
 
-fn in_block(block: &armor::Block) -> Content {
-    match &block.octets {
-        _ if block.label.contains("OPENSSH") => Content::Not(Fault::OpenSsh),
-        _ if block.encrypted => Content::Not(Fault::Encrypted),
-        None => Content::Not(Fault::Damaged),
-        Some(octets) => match content(octets) {
-            Content::Not(Fault::Other) if block.label == "PRIVATE KEY" => {
-                Content::Not(Fault::Damaged)
+fn classify_block(block: &armor::Block) -> Content {
+    match &block.bytes {
+        _ if block.label.contains("OPENSSH") => Content::Not(KeyError::OpenSsh),
+        _ if block.encrypted => Content::Not(KeyError::Encrypted),
+        None => Content::Not(KeyError::Damaged),
+        Some(bytes) => match content(bytes) {
+            Content::Not(KeyError::Other) if block.label == "PRIVATE KEY" => {
+                Content::Not(KeyError::Damaged)
             }
             found => found,
         },
@@ -181,22 +181,22 @@ fn in_block(block: &armor::Block) -> Content {
 }
 
 /// What an element is, by its structure.
-fn content(octets: &[u8]) -> Content {
-    let element = match der::first(octets) {
+fn content(bytes: &[u8]) -> Content {
+    let element = match der::parse_first(bytes) {
         Ok((element, _)) if element.tag == SEQUENCE => element,
-        Err(Not::Whole) if octets.first().is_none_or(|tag| *tag == SEQUENCE) => {
-            return Content::Not(Fault::Cut);
+        Err(DerError::Whole) if bytes.first().is_none_or(|tag| *tag == SEQUENCE) => {
+            return Content::Not(KeyError::Cut);
         }
-        Ok((element, _)) if element.tag == OID => return Content::Not(Fault::Other),
-        _ => return Content::Not(Fault::Damaged),
+        Ok((element, _)) if element.tag == OID => return Content::Not(KeyError::Other),
+        _ => return Content::Not(KeyError::Damaged),
     };
-    let parts = der::all(element.content);
+    let parts = der::parse_all(element.content);
     let tags: Vec<u8> = parts.iter().map(|part| part.tag).collect();
     let made = |kind, pkcs8| Content::Private(PrivateKey { kind, pkcs8 });
     match *tags {
         // PKCS#8.
         [INTEGER, SEQUENCE, OCTET_STRING, ..] => {
-            made(kind(&parts[1], &parts[2]), element.whole.into())
+            made(kind(&parts[1], &parts[2]), element.encoded.into())
         }
         // PKCS#1: version, modulus, exponents, and so on.
         [
@@ -213,30 +213,30 @@ fn content(octets: &[u8]) -> Content {
         ] => {
             let algorithm = der::element(SEQUENCE, &[&der::element(OID, &[RSA]), NULL]);
             made(
-                Kind::Rsa(bits(parts[1].content)),
-                pkcs8(&algorithm, element.whole),
+                KeyAlgorithm::Rsa(bits(parts[1].content)),
+                pkcs8(&algorithm, element.encoded),
             )
         }
         // SEC 1; the curve stands in it, and PKCS#8 has it outside.
         [INTEGER, OCTET_STRING, CONTEXT_0, ..] => {
             let algorithm = der::element(SEQUENCE, &[&der::element(OID, &[EC]), parts[2].content]);
-            made(Kind::Ec, pkcs8(&algorithm, element.whole))
+            made(KeyAlgorithm::Ec, pkcs8(&algorithm, element.encoded))
         }
         // EncryptedPrivateKeyInfo.
-        [SEQUENCE, OCTET_STRING] => Content::Not(Fault::Encrypted),
+        [SEQUENCE, OCTET_STRING] => Content::Not(KeyError::Encrypted),
         // SubjectPublicKeyInfo, and PKCS#1's.
-        [SEQUENCE, der::BIT_STRING] | [INTEGER, INTEGER] => Content::Not(Fault::Public),
+        [SEQUENCE, der::BIT_STRING] | [INTEGER, INTEGER] => Content::Not(KeyError::PublicKey),
         // A certificate and a request differ in what is signed: a request begins with its version 0.
-        [SEQUENCE, SEQUENCE, der::BIT_STRING] => match der::first(parts[0].content) {
-            Ok((version, _)) if version.whole == ZERO => Content::Not(Fault::Request),
-            _ => Content::Certificate(element.whole.into()),
+        [SEQUENCE, SEQUENCE, der::BIT_STRING] => match der::parse_first(parts[0].content) {
+            Ok((version, _)) if version.encoded == ZERO => Content::Not(KeyError::Request),
+            _ => Content::Certificate(element.encoded.into()),
         },
         [INTEGER, SEQUENCE, SEQUENCE] | [INTEGER, SEQUENCE] if parts[0].content == [3] => {
-            Content::Not(Fault::Pkcs12)
+            Content::Not(KeyError::Pkcs12)
         }
         // ContentInfo with signedData.
-        [OID, CONTEXT_0] => Content::Not(Fault::Pkcs7),
-        _ => Content::Not(Fault::Other),
+        [OID, CONTEXT_0] => Content::Not(KeyError::Pkcs7),
+        _ => Content::Not(KeyError::Other),
     }
 }
 
@@ -246,25 +246,25 @@ fn pkcs8(algorithm: &[u8], key: &[u8]) -> Vec<u8> {
 }
 
 /// By the algorithm that PKCS#8 names.
-fn kind(algorithm: &der::Element<'_>, key: &der::Element<'_>) -> Kind {
-    let oid = der::all(algorithm.content)
+fn kind(algorithm: &der::Element<'_>, key: &der::Element<'_>) -> KeyAlgorithm {
+    let oid = der::parse_all(algorithm.content)
         .first()
         .map_or(&[][..], |oid| oid.content);
     match oid {
         RSA => {
-            let numbers = der::first(key.content).map(|(key, _)| der::all(key.content));
+            let numbers = der::parse_first(key.content).map(|(key, _)| der::parse_all(key.content));
             let modulus = numbers.ok().and_then(|numbers| numbers.get(1).copied());
-            Kind::Rsa(modulus.map_or(0, |modulus| bits(modulus.content)))
+            KeyAlgorithm::Rsa(modulus.map_or(0, |modulus| bits(modulus.content)))
         }
-        ED25519 => Kind::Ed25519,
-        EC => Kind::Ec,
-        _ => Kind::Other,
+        ED25519 => KeyAlgorithm::Ed25519,
+        EC => KeyAlgorithm::Ec,
+        _ => KeyAlgorithm::Other,
     }
 }
 
 /// Bits of a positive number.
 fn bits(number: &[u8]) -> usize {
-    let zeros = number.iter().take_while(|octet| **octet == 0).count();
+    let zeros = number.iter().take_while(|byte| **byte == 0).count();
     let number = &number[zeros..];
     number.len() * 8
         - number

@@ -3,19 +3,19 @@
 use crate::{base64, text};
 
 /// Octets of a sealing key.
-const OCTETS: usize = 32;
+const KEY_BYTES: usize = 32;
 
 /// A sealing key out of a file's octets: themselves, or their text in hexadecimal or base64. `None`: it is none of these.
-pub fn sealing_key(octets: &[u8]) -> Option<[u8; OCTETS]> {
-    if let Ok(key) = octets.try_into() {
+pub fn sealing_key(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
+    if let Ok(key) = bytes.try_into() {
         return Some(key);
     }
-    let text = text::of(octets);
+    let text = text::decode(bytes);
     let text = text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
     let pair = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).ok()?, 16).ok();
     let hexadecimal: Option<Vec<u8>> = text.as_bytes().chunks(2).map(pair).collect();
     let found = hexadecimal
-        .filter(|found| found.len() == OCTETS)
+        .filter(|found| found.len() == KEY_BYTES)
         .or_else(|| base64::decode(text))?;
     found.try_into().ok()
 }
@@ -25,16 +25,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_the_same_as_octets_and_as_text() {
-        let key: [u8; OCTETS] = std::array::from_fn(|n| n as u8 * 7);
-        let hexadecimal: String = key.iter().map(|octet| format!("{octet:02X}")).collect();
+    fn parses_raw_hex_and_base64_keys() {
+        let key: [u8; KEY_BYTES] = std::array::from_fn(|n| n as u8 * 7);
+        let hexadecimal: String = key.iter().map(|byte| format!("{byte:02X}")).collect();
         let base64 = base64::encode(&key);
-        for octets in [
+        for bytes in [
             &key[..],
             hexadecimal.as_bytes(),
             format!("{base64}\r\n").as_bytes(),
         ] {
-            assert_eq!(sealing_key(octets), Some(key));
+            assert_eq!(sealing_key(bytes), Some(key));
         }
         for not in [
             &key[..31],

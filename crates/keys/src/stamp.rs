@@ -7,28 +7,28 @@ use std::path::Path;
 /// One state of a file, told from others without reading it. It is another one when the content, the owner or the permissions change,
 /// and when a link leads to another file: the kubelet shows a new version of a volume by turning one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stamp {
+pub struct FileStamp {
     /// A clock that was set back makes a change look old, but not alike.
-    changed: (i64, i64),
-    written: (i64, i64),
+    ctime: (i64, i64),
+    mtime: (i64, i64),
     size: u64,
     inode: u64,
 }
 
-impl Stamp {
+impl FileStamp {
     /// Follows links; `None`: there is no such file.
-    pub fn of(path: &Path) -> Option<Stamp> {
-        std::fs::metadata(path).ok().as_ref().map(Stamp::from)
+    pub fn from_path(path: &Path) -> Option<FileStamp> {
+        std::fs::metadata(path).ok().as_ref().map(FileStamp::from)
     }
 }
 
-impl From<&Metadata> for Stamp {
-    fn from(of: &Metadata) -> Stamp {
-        Stamp {
-            changed: (of.ctime(), of.ctime_nsec()),
-            written: (of.mtime(), of.mtime_nsec()),
-            size: of.len(),
-            inode: of.ino(),
+impl From<&Metadata> for FileStamp {
+    fn from(metadata: &Metadata) -> FileStamp {
+        FileStamp {
+            ctime: (metadata.ctime(), metadata.ctime_nsec()),
+            mtime: (metadata.mtime(), metadata.mtime_nsec()),
+            size: metadata.len(),
+            inode: metadata.ino(),
         }
     }
 }
@@ -41,17 +41,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_may_be_read_at_last_is_another_one() {
+    fn permission_change_alters_stamp() {
         let dir = std::env::temp_dir().join(format!("postroad-stamp-{}", std::process::id()));
         fs::write(&dir, "key").unwrap();
         fs::set_permissions(&dir, Permissions::from_mode(0o000)).unwrap();
-        let before = Stamp::of(&dir);
-        assert_eq!(Stamp::of(&dir), before);
+        let before = FileStamp::from_path(&dir);
+        assert_eq!(FileStamp::from_path(&dir), before);
         fs::set_permissions(&dir, Permissions::from_mode(0o600)).unwrap();
-        let after = Stamp::of(&dir);
+        let after = FileStamp::from_path(&dir);
         fs::remove_file(&dir).unwrap();
         assert!(before.is_some() && after.is_some());
         assert_ne!(after, before);
-        assert_eq!(Stamp::of(&dir), None);
+        assert_eq!(FileStamp::from_path(&dir), None);
     }
 }

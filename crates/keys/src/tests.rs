@@ -15,7 +15,7 @@ fn rsa(bits: usize) -> Vec<u8> {
     let mut modulus = vec![0x5a; bits / 8];
     modulus[0] = 0xc1;
     modulus.insert(0, 0);
-    let number = |octets: &[u8]| element(INTEGER, &[octets]);
+    let number = |bytes: &[u8]| element(INTEGER, &[bytes]);
     let exponent = number(&[1, 0, 1]);
     let mut parts = vec![number(&[0]), number(&modulus)];
     parts.extend(std::iter::repeat_n(exponent, 7));
@@ -33,7 +33,7 @@ fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
 }
 
 /// One text in the forms that editors, shells, secret stores and people make of it.
-fn forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
+fn mangled_variants(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let one_line = text.replace('\n', "");
     let escaped = text.replace('\n', "\\n");
     let json = text
@@ -108,14 +108,14 @@ fn forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn a_key_is_the_same_in_every_form() {
+fn key_parses_in_every_encoding() {
     let expected = private_key(ED25519.as_bytes()).unwrap();
     assert_eq!(
         (expected.kind(), expected.pem()),
-        (Kind::Ed25519, ED25519.to_owned())
+        (KeyAlgorithm::Ed25519, ED25519.to_owned())
     );
-    for (name, octets) in forms(ED25519) {
-        assert_eq!(private_key(&octets).as_ref(), Ok(&expected), "{name}");
+    for (name, bytes) in mangled_variants(ED25519) {
+        assert_eq!(private_key(&bytes).as_ref(), Ok(&expected), "{name}");
     }
     assert_eq!(
         private_key(expected.pkcs8()).as_ref(),
@@ -131,14 +131,14 @@ fn a_key_is_the_same_in_every_form() {
 }
 
 #[test]
-fn pkcs1_is_given_as_pkcs8() {
+fn pkcs1_is_converted_to_pkcs8() {
     let pkcs1 = rsa(2048);
     let text = pem("RSA PRIVATE KEY", &pkcs1);
     let expected = private_key(text.as_bytes()).unwrap();
-    assert_eq!(expected.kind(), Kind::Rsa(2048));
+    assert_eq!(expected.kind(), KeyAlgorithm::Rsa(2048));
     assert!(expected.pkcs8().ends_with(&pkcs1));
-    for (name, octets) in forms(&text) {
-        assert_eq!(private_key(&octets).as_ref(), Ok(&expected), "{name}");
+    for (name, bytes) in mangled_variants(&text) {
+        assert_eq!(private_key(&bytes).as_ref(), Ok(&expected), "{name}");
     }
     assert_eq!(
         private_key(expected.pem().as_bytes()).as_ref(),
@@ -147,7 +147,7 @@ fn pkcs1_is_given_as_pkcs8() {
 }
 
 #[test]
-fn what_cannot_be_used_says_what_it_is() {
+fn unusable_input_gives_specific_error() {
     let key = private_key(ED25519.as_bytes()).unwrap();
     let algorithm = element(SEQUENCE, &[&element(OID, &[&[0x2b, 0x65, 0x70]])]);
     let bits = element(BIT_STRING, &[&[0; 33]]);
@@ -164,26 +164,29 @@ fn what_cannot_be_used_says_what_it_is() {
     let old = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMC4C\n-----END RSA PRIVATE KEY-----\n";
     let damaged = ED25519.replace("MC4C", "M*4C");
     let cases = [
-        (String::new(), Fault::Empty),
-        ("\u{feff} \n".into(), Fault::Empty),
-        ("no key".into(), Fault::NoPem),
-        (pem("PUBLIC KEY", &public), Fault::Public),
-        (pem("ENCRYPTED PRIVATE KEY", &encrypted), Fault::Encrypted),
-        (old.into(), Fault::Encrypted),
-        (old.replace('\n', ""), Fault::Encrypted),
+        (String::new(), KeyError::Empty),
+        ("\u{feff} \n".into(), KeyError::Empty),
+        ("no key".into(), KeyError::NoPem),
+        (pem("PUBLIC KEY", &public), KeyError::PublicKey),
+        (
+            pem("ENCRYPTED PRIVATE KEY", &encrypted),
+            KeyError::Encrypted,
+        ),
+        (old.into(), KeyError::Encrypted),
+        (old.replace('\n', ""), KeyError::Encrypted),
         (
             pem("OPENSSH PRIVATE KEY", b"openssh-key-v1\0"),
-            Fault::OpenSsh,
+            KeyError::OpenSsh,
         ),
-        (pem("CERTIFICATE REQUEST", &request), Fault::Request),
-        (damaged, Fault::Damaged),
-        (pem("PRIVATE KEY", &key.pkcs8()[..40]), Fault::Cut),
-        (ED25519[..60].to_owned(), Fault::Cut),
+        (pem("CERTIFICATE REQUEST", &request), KeyError::Request),
+        (damaged, KeyError::Damaged),
+        (pem("PRIVATE KEY", &key.pkcs8()[..40]), KeyError::Cut),
+        (ED25519[..60].to_owned(), KeyError::Cut),
     ];
     for (text, fault) in cases {
         assert_eq!(private_key(text.as_bytes()), Err(fault), "{text}");
         // The cause is the same, however the file was saved.
-        if fault != Fault::Empty {
+        if fault != KeyError::Empty {
             assert_eq!(
                 private_key(&utf16(&text, u16::to_le_bytes)),
                 Err(fault),
@@ -193,21 +196,21 @@ fn what_cannot_be_used_says_what_it_is() {
     }
     assert_eq!(
         certificates(ED25519.as_bytes()),
-        Err(Fault::KeyForCertificate)
+        Err(KeyError::KeyForCertificate)
     );
 }
 
 #[test]
-fn dkim_wants_keys_that_receivers_take() {
+fn dkim_check_enforces_algorithm_and_size() {
     let of = |bits| private_key(&rsa(bits)).unwrap().check_for_dkim();
-    assert_eq!(of(512), Err(Fault::TooShortToVerify(512)));
-    assert_eq!(of(1024), Err(Fault::TooShortToSign(1024)));
+    assert_eq!(of(512), Err(KeyError::TooShortToVerify(512)));
+    assert_eq!(of(1024), Err(KeyError::TooShortToSign(1024)));
     assert_eq!((of(2048), of(8192)), (Ok(()), Ok(())));
-    assert_eq!(of(16384), Err(Fault::TooManyBits(16384)));
+    assert_eq!(of(16384), Err(KeyError::TooManyBits(16384)));
     let ec = private_key(SEC1.as_bytes()).unwrap();
     assert_eq!(
         (ec.kind(), ec.check_for_dkim()),
-        (Kind::Ec, Err(Fault::EcForDkim))
+        (KeyAlgorithm::Ec, Err(KeyError::EcForDkim))
     );
 }
 
@@ -217,18 +220,18 @@ const RUN: usize = 8;
 proptest! {
     /// Whatever a file holds, and whatever befell it, an error has nothing of it.
     #[test]
-    fn no_error_has_a_part_of_a_key(
-        octets in proptest::collection::vec(any::<u8>(), 12..200),
+    fn errors_never_leak_key_material(
+        bytes in proptest::collection::vec(any::<u8>(), 12..200),
         label in "(RSA |EC |ENCRYPTED |)(PRIVATE|PUBLIC) KEY|CERTIFICATE",
         (form, cut, changed) in (any::<prop::sample::Index>(), any::<prop::sample::Index>(), any::<prop::sample::Index>()),
         with in "[ -~]",
     ) {
-        let secret = base64::encode(&octets);
+        let secret = base64::encode(&bytes);
         // Also a key whose structure is right up to some place.
-        let key = element(SEQUENCE, &[&element(INTEGER, &[&[0]]), &element(OCTET_STRING, &[&octets])]);
-        for der in [&octets, &key] {
+        let key = element(SEQUENCE, &[&element(INTEGER, &[&[0]]), &element(OCTET_STRING, &[&bytes])]);
+        for der in [&bytes, &key] {
             let secrets = [secret.clone(), base64::encode(der)];
-            let all = forms(&pem(&label, der));
+            let all = mangled_variants(&pem(&label, der));
             let (_, file) = form.get(&all);
             let mut damaged = file.clone();
             damaged[changed.index(file.len())] = with.as_bytes()[0];

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proto::v1;
 use proto::v1::lease_event::What;
-use queue::{Admin, AdminAction, AdminOutcome, Command, Effect, ItemId, State};
+use queue::{Admin, AdminAction, AdminOutcome, Command, Effect, ItemId, ItemState};
 
 use super::waiter::Waiter;
 use super::{Answer, Leader, LeaderContext, ShardRows};
@@ -16,8 +16,8 @@ pub const ACT_ITEMS_MAX: usize = 1_000;
 
 /// Octets of an actor's name, and of the reason of a hold: one of them stands in the row of each held item, which stays below
 /// 1 KiB.
-const ACTOR_MAX: usize = 100;
-const REASON_MAX: usize = queue::RESULT_TEXT_MAX;
+const ACTOR_BYTES_MAX: usize = 100;
+const REASON_BYTES_MAX: usize = queue::RESULT_TEXT_MAX;
 
 /// The lowest key of the table of items.
 pub(super) const FIRST_ITEM: ItemId = ItemId {
@@ -55,8 +55,8 @@ impl Leader {
         let command = Command::Admin(Admin {
             action,
             items,
-            actor: cut(&request.actor, ACTOR_MAX).into(),
-            reason: cut(&request.reason, REASON_MAX).into(),
+            actor: truncate_utf8(&request.actor, ACTOR_BYTES_MAX).into(),
+            reason: truncate_utf8(&request.reason, REASON_BYTES_MAX).into(),
         });
         self.propose(command, Bytes::new(), Waiter::Admin(id), cx);
     }
@@ -67,8 +67,14 @@ impl Leader {
         item: ItemId,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        let marked = cx.rows.items().get(&item).filter(|row| row.mark.is_some());
-        if let Some(State::Leased { session, token, .. }) = marked.as_ref().map(|row| &row.state) {
+        let marked = cx
+            .rows
+            .items()
+            .get(&item)
+            .filter(|row| row.pending_action.is_some());
+        if let Some(ItemState::Leased { session, token, .. }) =
+            marked.as_ref().map(|row| &row.state)
+        {
             let withdraw = What::Withdraw(v1::Withdraw {
                 item: Some(super::lease::item_ref(item)),
                 token: token.0,
@@ -97,18 +103,18 @@ impl Leader {
         let mut items: Vec<ItemId> = named.filter_map(super::lease::item_id).collect();
         items.retain(
             |item| match cx.rows.items().get(item).map(|row| row.state.clone()) {
-                Some(State::Leased { session, .. }) => Some(session) == own,
-                state => matches!(state, Some(State::Waiting { .. })),
+                Some(ItemState::Leased { session, .. }) => Some(session) == own,
+                state => matches!(state, Some(ItemState::Waiting { .. })),
             },
         );
         if items.is_empty() || !self.ready {
             return;
         }
-        self.hurry(&items, cx);
+        self.prepare_immediate_retry(&items, cx);
         let command = Command::Admin(Admin {
             action: AdminAction::Retry,
             items,
-            actor: cut(&actor, ACTOR_MAX).into(),
+            actor: truncate_utf8(&actor, ACTOR_BYTES_MAX).into(),
             reason: "".into(),
         });
         self.propose(command, Bytes::new(), Waiter::Internal, cx);
@@ -124,7 +130,7 @@ impl Leader {
         self.retry_from = page.get(ACT_ITEMS_MAX).map(|(id, _)| *id);
         page.truncate(ACT_ITEMS_MAX);
         let time = self.time(cx.now);
-        page.retain(|(_, item)| matches!(item.state, State::Waiting { due } if due > time));
+        page.retain(|(_, item)| matches!(item.state, ItemState::Waiting { due } if due > time));
         if page.is_empty() {
             return;
         }
@@ -139,13 +145,17 @@ impl Leader {
 
     /// Prepares an entry that makes these items due. A settle that is decided already must precede that entry in the log, and one that is
     /// still to come must not set a later time.
-    fn hurry(&mut self, items: &[ItemId], cx: &mut LeaderContext<'_, impl ShardRows>) {
+    fn prepare_immediate_retry(
+        &mut self,
+        items: &[ItemId],
+        cx: &mut LeaderContext<'_, impl ShardRows>,
+    ) {
         self.flush_settles(cx);
         for item in items {
-            self.scheduler.hurry(*item);
+            self.scheduler.cancel_postponement(*item);
             let row = cx.rows.items().get(item);
-            if row.is_some_and(|row| matches!(row.state, State::Leased { .. })) {
-                self.hurried.insert(*item);
+            if row.is_some_and(|row| matches!(row.state, ItemState::Leased { .. })) {
+                self.retry_requested.insert(*item);
             }
         }
     }
@@ -153,7 +163,7 @@ impl Leader {
     /// Nothing keeps these items from an attempt: neither this leader, nor a pause of a delivery node after failed connections. The
     /// nodes hear of it before they get the items, on the same streams.
     fn try_now(&mut self, items: &[ItemId], cx: &mut LeaderContext<'_, impl ShardRows>) {
-        self.hurry(items, cx);
+        self.prepare_immediate_retry(items, cx);
         let rows = items.iter().filter_map(|item| cx.rows.items().get(item));
         let destinations: BTreeSet<_> = rows.map(|row| row.destination.clone()).collect();
         for destination in &destinations {
@@ -169,8 +179,8 @@ impl Leader {
 }
 
 /// At most so many octets of a text, whole characters.
-fn cut(text: &str, octets: usize) -> &str {
-    &text[..text.floor_char_boundary(octets)]
+fn truncate_utf8(text: &str, max_bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(max_bytes)]
 }
 
 /// The answer to an applied Admin entry.

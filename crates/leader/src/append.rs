@@ -10,7 +10,7 @@ use replica::node::{Ack, Proposal};
 use replica::wire::log::encode_with_offset;
 
 use super::chunks::Chunk;
-use super::grants::Reserved;
+use super::grants::CreditReservation;
 use super::planted::{Mutation as Bug, planted};
 use super::waiter::Waiter;
 use super::{Leader, LeaderContext, ShardRows};
@@ -44,11 +44,12 @@ impl Leader {
         }
         match what {
             AppendKind::Message { facts, body } => {
-                if let Some(known) = self.known(facts.message, facts.digest, cx.rows) {
+                if let Some(known) = self.duplicate_outcome(facts.message, facts.digest, cx.rows) {
                     return cx.out.answer_append(request, known);
                 }
                 // Its edge heard of the version in force before this shard has it: it comes again.
-                if facts.since() > cx.rows.shard().version_in_force() && !planted(Bug::AppendsEarly)
+                if facts.min_version() > cx.rows.shard().version_in_force()
+                    && !planted(Bug::AppendsEarly)
                 {
                     return cx.out.answer_append(request, AppendOutcome::Busy);
                 }
@@ -134,12 +135,12 @@ impl Leader {
             facts,
         };
         let command = Command::Append(Box::new(append));
-        let waiter = Waiter::Append(request, message, Reserved::default());
+        let waiter = Waiter::Append(request, message, CreditReservation::default());
         self.propose(command, Bytes::new(), waiter, cx);
     }
 
     /// The answer for an id that this shard knows, or has in flight.
-    fn known(
+    fn duplicate_outcome(
         &self,
         message: Ulid,
         digest: mail::Digest,
@@ -187,9 +188,9 @@ impl Leader {
         }
         self.flush_settles(cx);
         let time = self.time(cx.now);
-        let mut reserved = Reserved::default();
+        let mut reserved = CreditReservation::default();
         let fast = facts.chunks == 0;
-        let grant_to = self.express(&facts, cx.streams, time, &mut reserved);
+        let grant_to = self.express_grants(&facts, cx.streams, time, &mut reserved);
         let append = Append {
             expires: self.policy.retry.expires(time),
             notice: self.policy.retry.notice(time),
@@ -209,7 +210,8 @@ impl Leader {
         // A one-entry Append has only Created and AlreadyQueued left as outcomes at apply, both a 250: it is answered
         // at commit, which needs neither this node's own fsync nor its apply.
         let ticket = self.ticket();
-        self.waiters.insert(ticket, Waiter::Fast(message, reserved));
+        self.waiters
+            .insert(ticket, Waiter::AnsweredAtCommit(message, reserved));
         let context = encode_with_offset(&LogEntry { time, command }, self.clock_offset().0);
         cx.out.proposals.push(Proposal {
             ticket,

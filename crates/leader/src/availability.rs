@@ -7,27 +7,27 @@ use queue::{Message, Timestamp};
 
 /// Without a delivery node for longer than this, the mail could not be delivered, ms. A node that restarts, or whose stream breaks,
 /// is back sooner; so is a lease session that lives on.
-const ABSENCE_MS: u64 = 60 * 1000;
+const OUTAGE_THRESHOLD_MS: u64 = 60 * 1000;
 
 /// The delivery nodes of a shard, as far as it matters to what expires.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeliveryAvailability {
     since: Option<Timestamp>,
-    seen: Timestamp,
+    last_seen: Timestamp,
 }
 
 impl DeliveryAvailability {
     /// At least one is there.
-    pub(super) fn are_there(&mut self, now: Timestamp) {
+    pub(super) fn record_available(&mut self, now: Timestamp) {
         if self.since(now).is_none() {
             self.since = Some(now);
         }
-        self.seen = now;
+        self.last_seen = now;
     }
 
     /// Since when some are there; `None`: there are none.
     pub(super) fn since(&self, now: Timestamp) -> Option<Timestamp> {
-        let absent = now.0.saturating_sub(self.seen.0) > ABSENCE_MS;
+        let absent = now.0.saturating_sub(self.last_seen.0) > OUTAGE_THRESHOLD_MS;
         self.since.filter(|_| !absent)
     }
 
@@ -49,17 +49,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_absence_is_none_and_a_leap_of_the_clock_is_a_long_one() {
+    fn short_gap_is_ignored_and_clock_jump_is_an_outage() {
         let mut availability = DeliveryAvailability::default();
         assert_eq!(availability.since(Timestamp(5)), None);
-        availability.are_there(Timestamp(1_000));
-        availability.are_there(Timestamp(61_000));
+        availability.record_available(Timestamp(1_000));
+        availability.record_available(Timestamp(61_000));
         assert_eq!(
             availability.since(Timestamp(121_000)),
             Some(Timestamp(1_000))
         );
         assert_eq!(availability.since(Timestamp(121_001)), None);
-        availability.are_there(Timestamp(500_000_000));
+        availability.record_available(Timestamp(500_000_000));
         let since = Some(Timestamp(500_000_000));
         assert_eq!(availability.since(Timestamp(500_000_001)), since);
     }

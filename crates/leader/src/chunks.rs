@@ -29,14 +29,14 @@ pub struct Chunk {
 
 /// The chunks of one shard.
 #[derive(Default)]
-pub struct Chunks {
+pub struct ChunkQueue {
     in_flight: usize,
     /// Uploads that have something waiting, in turn.
     ring: VecDeque<Ulid>,
     waiting: HashMap<Ulid, VecDeque<Chunk>>,
 }
 
-impl Chunks {
+impl ChunkQueue {
     /// A chunk waits for its turn.
     pub fn push(&mut self, chunk: Chunk) {
         let message = chunk.message;
@@ -47,7 +47,7 @@ impl Chunks {
         of_upload.push_back(chunk);
     }
 
-    /// The next one that may be proposed now. It counts as in flight until [`Chunks::ended`].
+    /// The next one that may be proposed now. It counts as in flight until [`ChunkQueue::complete_one`].
     pub fn next(&mut self) -> Option<Chunk> {
         if self.in_flight >= CHUNKS_IN_FLIGHT_MAX {
             return None;
@@ -65,7 +65,7 @@ impl Chunks {
     }
 
     /// A proposed one was applied, or came to nothing.
-    pub fn ended(&mut self) {
+    pub fn complete_one(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn four_in_flight_and_every_upload_has_its_turn() {
-        let mut chunks = Chunks::default();
+        let mut chunks = ChunkQueue::default();
         for seq in 0..6 {
             chunks.push(chunk(1, seq));
         }
@@ -107,10 +107,10 @@ mod tests {
         }
         assert_eq!(order, [(1, 0), (2, 0), (3, 0), (1, 1)]);
         assert!(chunks.next().is_none(), "four are in flight");
-        chunks.ended();
+        chunks.complete_one();
         assert_eq!(chunks.next().map(|chunk| chunk.seq), Some(2));
         assert_eq!(chunks.drain().len(), 3, "the rest was never proposed");
-        chunks.ended();
+        chunks.complete_one();
         assert!(chunks.next().is_none(), "nothing waits");
     }
 }

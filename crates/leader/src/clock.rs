@@ -92,7 +92,7 @@ pub(super) struct ClusterClock {
     highest: u64,
     offset: ClockOffset,
     /// How long the machine had slept, as far as `base` includes it.
-    slept: Option<u64>,
+    add_suspend_time: Option<u64>,
     /// The known clocks disagree and there is no majority, so `offset` may be wrong.
     is_disputed: bool,
     /// This node's wall clock is outvoted; `None` before the first check.
@@ -112,7 +112,7 @@ impl ClusterClock {
             since: now,
             highest: base,
             offset: ClockOffset(0),
-            slept: None,
+            add_suspend_time: None,
             is_disputed: upper - median > TOLERANCE_MS,
             outvoted: None,
             next_check: now,
@@ -153,11 +153,11 @@ impl ClusterClock {
 
     /// `total_ms`: how long the machine has slept since it booted.
     pub(super) fn slept(&mut self, total_ms: u64) {
-        let before = *self.slept.get_or_insert(total_ms);
+        let before = *self.add_suspend_time.get_or_insert(total_ms);
         let more = total_ms.saturating_sub(before);
         if more >= SLEEP_MIN_MS {
             self.base = self.base.saturating_add(more);
-            self.slept = Some(total_ms);
+            self.add_suspend_time = Some(total_ms);
         }
     }
 
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn no_time_stays_no_time() {
+    fn zero_timestamp_is_preserved() {
         assert_eq!(ClockOffset(LAG).to_wall(Timestamp(0)), 0);
         assert_eq!(ClockOffset(LAG).to_cluster(5), Timestamp(1));
     }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{BodyCache, Out, Streams};
+use super::{BodyCache, LeaderOutput, Streams};
 
 /// What a leader is told of the world beyond its shard.
 #[derive(Clone, Copy, Debug)]
@@ -10,7 +10,7 @@ pub struct Environment {
     /// How long this machine has slept since it was started, ms. Monotonic clocks stand still meanwhile.
     pub slept_ms: u64,
     /// The newest version of the state machine that the program of every voter of the group knows.
-    pub members_know: u32,
+    pub voters_supported_version: u32,
 }
 
 /// The parts of a node's state thread, each borrowed for itself, while one leader takes one event.
@@ -24,5 +24,5 @@ pub struct LeaderContext<'a, R> {
     /// The monotonic clock, read once for the turn.
     pub now: Instant,
     /// What the leader wants done.
-    pub out: &'a mut Out,
+    pub out: &'a mut LeaderOutput,
 }

@@ -8,7 +8,7 @@ use mail::Ulid;
 use queue::{Admin, AdminAction, Command, ItemId, OpenSession};
 
 use super::admin::{ACT_ITEMS_MAX, FIRST_ITEM};
-use super::session::HOLDING_MAX;
+use super::session::LISTED_ITEMS_MAX;
 use super::waiter::Waiter;
 use super::{Leader, LeaderContext, SESSIONS_MAX, ShardRows};
 
@@ -26,7 +26,7 @@ impl Leader {
         let listed: BTreeSet<_> = open.past_dot.iter().chain(&open.handed_back).collect();
         let mut others = leased_to_node(open, cx.rows);
         others.retain(|item| item.message != message && !listed.contains(item));
-        others.truncate(HOLDING_MAX.saturating_sub(listed.len()));
+        others.truncate(LISTED_ITEMS_MAX.saturating_sub(listed.len()));
         open.handed_back.extend(others);
 
         // All of its items, or each destination would cost another crash.
@@ -34,7 +34,7 @@ impl Leader {
         let mut items = cx.rows.items().range(Some(&first), ACT_ITEMS_MAX);
         items.retain(|(id, _)| id.message == message);
         // It is in another shard, or has been released or tried successfully since.
-        if items.iter().all(|(_, item)| item.lost == 0) {
+        if items.iter().all(|(_, item)| item.lost_attempts == 0) {
             return;
         }
         tracing::error!(
@@ -60,7 +60,7 @@ fn leased_to_node(open: &OpenSession, rows: &mut impl ShardRows) -> Vec<ItemId> 
         if row.node == open.node && row.boot_id == open.boot_id {
             let leases = rows
                 .inflight()
-                .range(Some(&(session, FIRST_ITEM)), HOLDING_MAX);
+                .range(Some(&(session, FIRST_ITEM)), LISTED_ITEMS_MAX);
             let own = leases.into_iter().filter(|((of, _), _)| *of == session);
             items.extend(own.map(|((_, item), _)| item));
         }

@@ -3,18 +3,18 @@
 use queue::ShardState;
 
 /// Of one leader; when it goes, its node says that it holds nothing.
-pub(super) struct Depth {
+pub(super) struct DepthGauges {
     leads: metrics::Gauge,
     messages: metrics::Gauge,
     records: metrics::Gauge,
     items: [metrics::Gauge; 3],
 }
 
-impl Depth {
-    pub(super) fn new(group: u32) -> Depth {
+impl DepthGauges {
+    pub(super) fn new(group: u32) -> DepthGauges {
         let group = group.to_string();
         let items = |state: &'static str| metrics::gauge!("postroad_queue_items", "group" => group.clone(), "state" => state);
-        Depth {
+        DepthGauges {
             leads: metrics::gauge!("postroad_group_leader", "group" => group.clone()),
             messages: metrics::gauge!("postroad_queue_messages", "group" => group.clone()),
             records: metrics::gauge!("postroad_queue_records", "group" => group.clone()),
@@ -23,7 +23,7 @@ impl Depth {
     }
 
     /// Also that it leads: where several replicas share a process, another may have ceased to since.
-    pub(super) fn show(&self, shard: &ShardState) {
+    pub(super) fn update(&self, shard: &ShardState) {
         self.leads.set(1.0);
         self.count(shard);
     }
@@ -38,7 +38,7 @@ impl Depth {
     }
 }
 
-impl Drop for Depth {
+impl Drop for DepthGauges {
     fn drop(&mut self) {
         self.leads.set(0.0);
         self.count(&ShardState::default());

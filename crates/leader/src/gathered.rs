@@ -9,14 +9,14 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use mail::Ulid;
 use queue::{
-    Command, Item, ItemId, Message, MessageReport, Recipient, RecipientId, ReportedItem, State,
+    Command, Item, ItemId, ItemState, Message, MessageReport, Recipient, RecipientId, ReportedItem,
     Verdict, version,
 };
 
 use super::planted::{Mutation as Bug, planted};
-use super::report::{Reason, Told};
+use super::report::{DsnRecipient, Reason};
 use super::waiter::Waiter;
-use super::{Leader, LeaderContext, Pending, ShardRows};
+use super::{Leader, LeaderContext, PendingHeaderRead, ShardRows};
 
 /// Recipients of one report: with a reply of 512 octets for each it stays below the 1 MiB of an entry. The next report has the others.
 const REPORTED_MAX: usize = 250;
@@ -24,18 +24,18 @@ const _: () = assert!(queue::RECIPIENTS_PER_ITEM_MAX <= REPORTED_MAX);
 
 /// What an entry tells of.
 #[derive(Default)]
-struct Gathered {
+struct DsnBatch {
     items: Vec<ReportedItem>,
     /// They will not get it.
-    failed: Vec<Told>,
+    failed: Vec<DsnRecipient>,
     /// Another server has it, and tells nobody.
-    relayed: Vec<Told>,
-    late: Vec<Told>,
+    relayed: Vec<DsnRecipient>,
+    late: Vec<DsnRecipient>,
 }
 
 impl Leader {
     /// Whether the state machine gathers what senders hear.
-    pub(super) fn gathers(rows: &impl ShardRows) -> bool {
+    pub(super) fn batches_dsns(rows: &impl ShardRows) -> bool {
         rows.shard().version_in_force() >= version::GATHERED_REPORTS
     }
 
@@ -50,8 +50,8 @@ impl Leader {
             return;
         };
         // One at a time: the next one tells what this one leaves.
-        if self.timers_busy.insert(report_of(id)) {
-            self.with_header(Pending::Report(id, delayed), &message, cx);
+        if self.timers_busy.insert(report_timer_id(id)) {
+            self.with_header(PendingHeaderRead::Report(id, delayed), &message, cx);
         }
     }
 
@@ -64,40 +64,40 @@ impl Leader {
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let Some(message) = cx.rows.messages().get(&id) else {
-            self.timers_busy.remove(&report_of(id));
+            self.timers_busy.remove(&report_timer_id(id));
             return;
         };
-        let told = match delayed {
-            true => self.late(id, &message, cx),
-            false => ended(id, &message, cx.rows),
+        let batch = match delayed {
+            true => self.collect_delayed(id, &message, cx),
+            false => collect_ended(id, &message, cx.rows),
         };
-        if told.items.is_empty() {
-            self.timers_busy.remove(&report_of(id));
+        if batch.items.is_empty() {
+            self.timers_busy.remove(&report_timer_id(id));
             return;
         }
-        let (reports, data) = self.compose_all(id, &message, &told, header, cx.now);
+        let (reports, data) = self.compose_all(id, &message, &batch, header, cx.now);
         let command = Command::Report(MessageReport {
             message: id,
             delayed,
-            items: told.items,
+            items: batch.items,
             reports,
         });
-        self.propose(command, data, Waiter::Timer(report_of(id)), cx);
+        self.propose(command, data, Waiter::Timer(report_timer_id(id)), cx);
     }
 
     fn compose_all(
         &mut self,
         id: Ulid,
         message: &Message,
-        told: &Gathered,
+        batch: &DsnBatch,
         header: &Bytes,
         now: Instant,
     ) -> (Vec<queue::Report>, Bytes) {
         let (mut reports, mut data) = (Vec::new(), BytesMut::new());
         for (recipients, reason) in [
-            (&told.failed, Reason::Failed),
-            (&told.relayed, Reason::Relayed),
-            (&told.late, Reason::Delayed),
+            (&batch.failed, Reason::Failed),
+            (&batch.relayed, Reason::Relayed),
+            (&batch.late, Reason::Delayed),
         ] {
             let composed = self.compose(id, message, recipients, reason, header, now);
             let Some((report, body)) = composed.filter(|_| !planted(Bug::FailsSilently)) else {
@@ -111,21 +111,21 @@ impl Leader {
     }
 
     /// Items that wait, and whose sender was to hear of it by now.
-    fn late(
+    fn collect_delayed(
         &mut self,
         id: Ulid,
         message: &Message,
         cx: &mut LeaderContext<'_, impl ShardRows>,
-    ) -> Gathered {
+    ) -> DsnBatch {
         let time = self.due_until(cx.now);
-        let mut told = Gathered::default();
+        let mut batch = DsnBatch::default();
         let Some(since) = self.availability.since(time) else {
-            return told;
+            return batch;
         };
         for (item, row) in items(id, message, cx.rows) {
-            let waits = matches!(row.state, State::Waiting { .. });
+            let waits = matches!(row.state, ItemState::Waiting { .. });
             let due = waits && !row.notice_sent && time >= row.timer && time < message.expires;
-            if !due || self.is_still_tried(&row, message, since, time) {
+            if !due || self.awaits_attempt(&row, message, since, time) {
                 continue;
             }
             let mut late = Vec::new();
@@ -134,57 +134,57 @@ impl Leader {
                 let wanted =
                     notify.is_none_or(|notify| notify.delay) || planted(Bug::NoticeUnwanted);
                 if !recipient.is_ended() && wanted {
-                    late.push(Told::of(&recipient, &row));
+                    late.push(DsnRecipient::from_rows(&recipient, &row));
                 }
             }
             // The entry marks whole items. An item that does not fit stays due, and the next notice names it.
-            if told.late.len() + late.len() > REPORTED_MAX {
+            if batch.late.len() + late.len() > REPORTED_MAX {
                 break;
             }
-            told.late.extend(late);
+            batch.late.extend(late);
             let number = item.number;
             let recipients = Vec::new();
-            told.items.push(ReportedItem { number, recipients });
+            batch.items.push(ReportedItem { number, recipients });
             if planted(Bug::NoticePerItem) {
                 break;
             }
         }
-        told
+        batch
     }
 }
 
 /// Recipients that have ended, and whose sender was not told.
-fn ended(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> Gathered {
-    let mut told = Gathered::default();
+fn collect_ended(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> DsnBatch {
+    let mut batch = DsnBatch::default();
     let mut left = REPORTED_MAX;
     for (item, row) in items(id, message, rows) {
-        if row.untold == 0 || left == 0 {
+        if row.unreported == 0 || left == 0 {
             continue;
         }
         let mut recipients = Vec::new();
         for (of, recipient) in recipients_of(item, &row, rows) {
-            let Some(at) = recipient.untold.filter(|_| left > 0) else {
+            let Some(at) = recipient.unreported_since.filter(|_| left > 0) else {
                 continue;
             };
             let verdict = recipient.result.as_ref().map(|result| result.verdict);
             let one = match verdict {
-                Some(Verdict::Delivered) => &mut told.relayed,
-                _ => &mut told.failed,
+                Some(Verdict::Delivered) => &mut batch.relayed,
+                _ => &mut batch.failed,
             };
             // When those were tried last that are given up, is not kept.
             let attempt = (verdict == Some(Verdict::Failed)).then_some(at);
-            let told = Told::of(&recipient, &row);
-            one.push(Told { attempt, ..told });
+            let batch = DsnRecipient::from_rows(&recipient, &row);
+            one.push(DsnRecipient { attempt, ..batch });
             recipients.push(of.number);
             left -= 1;
         }
         let number = item.number;
-        told.items.push(ReportedItem { number, recipients });
+        batch.items.push(ReportedItem { number, recipients });
     }
     if planted(Bug::NamesOne) {
-        told.failed.truncate(1);
+        batch.failed.truncate(1);
     }
-    told
+    batch
 }
 
 fn items(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> Vec<(ItemId, Arc<Item>)> {
@@ -211,7 +211,7 @@ fn recipients_of(
 }
 
 /// What stands for a message's report among the timers that are worked on.
-fn report_of(message: Ulid) -> ItemId {
+fn report_timer_id(message: Ulid) -> ItemId {
     let number = ItemId::REPORT;
     ItemId { message, number }
 }

@@ -25,8 +25,8 @@ impl Leader {
         for (to, reply) in open(own, &row.reason, results) {
             tracing::info!(
                 id = %item.message,
-                to = %detail.of(&to),
-                reply = %detail.of_reply(&reply, &to),
+                to = %detail.redact(&to),
+                reply = %detail.redact_reply(&reply, &to),
                 tries = row.attempts + row.unreached + u32::from(!results.is_empty()),
                 delay_seconds = waited / 1000,
                 "given up"
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_are_given_up_that_nobody_took_or_refused() {
+    fn only_unfinished_recipients_are_given_up() {
         let item = ItemId {
             message: mail::Ulid::from_parts(1, 1),
             number: 0,
@@ -94,7 +94,7 @@ mod tests {
                 address: format!("{number}@a.example").into(),
                 result,
                 dsn: None,
-                untold: None,
+                unreported_since: None,
             };
             (RecipientId { item, number }, Arc::new(recipient))
         });

@@ -11,23 +11,29 @@ use queue::scheduler::Scheduler;
 
 use crate::StreamId;
 
-/// The items whose grants ride on one entry. It goes with the entry's waiter, and ends in [`Grants::applied`] or
-/// [`Grants::undone`]: there is no third way to be rid of it.
+/// The items whose grants ride on one entry. It goes with the entry's waiter, and ends in [`CreditLedger::applied`] or
+/// [`CreditLedger::roll_back`]: there is no third way to be rid of it.
 #[must_use = "the credit of a reservation is spent or given back, never forgotten"]
 #[derive(Debug, Default)]
-pub struct Reserved(Vec<ItemId>);
+pub struct CreditReservation(Vec<ItemId>);
 
 /// Credit that is taken, and credit that goes back. It is the stream's, whichever lease session the grant was for: that one may end
 /// before the entry is applied.
 #[derive(Debug, Default)]
-pub struct Grants {
+pub struct CreditLedger {
     taken: BTreeMap<ItemId, (StreamId, u64)>,
     refunds: Vec<(StreamId, u64)>,
 }
 
-impl Grants {
+impl CreditLedger {
     /// `bytes` of a stream's credit, and one item of it, are taken for a grant that is on its way.
-    pub fn take(&mut self, reserved: &mut Reserved, item: ItemId, stream: StreamId, bytes: u64) {
+    pub fn take(
+        &mut self,
+        reserved: &mut CreditReservation,
+        item: ItemId,
+        stream: StreamId,
+        bytes: u64,
+    ) {
         self.taken.insert(item, (stream, bytes));
         reserved.0.push(item);
     }
@@ -43,14 +49,14 @@ impl Grants {
     }
 
     /// The entry was applied. What it did not grant (an express grant beside a message that existed) goes back.
-    pub fn applied(&mut self, reserved: Reserved) {
+    pub fn applied(&mut self, reserved: CreditReservation) {
         for item in reserved.0 {
             self.skipped(item);
         }
     }
 
     /// The entry came to nothing, or nobody knows: the items wait again here, and the nodes have their credit back.
-    pub fn undone(&mut self, reserved: Reserved, scheduler: &mut Scheduler) {
+    pub fn roll_back(&mut self, reserved: CreditReservation, scheduler: &mut Scheduler) {
         for item in reserved.0 {
             scheduler.unpick(item);
             self.skipped(item);
@@ -83,10 +89,10 @@ mod tests {
 
     #[test]
     fn every_credit_is_spent_or_goes_back_once() {
-        let (mut grants, mut scheduler) = (Grants::default(), Scheduler::default());
+        let (mut grants, mut scheduler) = (CreditLedger::default(), Scheduler::default());
         let stream = 7;
-        let reserve = |grants: &mut Grants, numbers: &[u32]| {
-            let mut reserved = Reserved::default();
+        let reserve = |grants: &mut CreditLedger, numbers: &[u32]| {
+            let mut reserved = CreditReservation::default();
             for number in numbers {
                 grants.take(&mut reserved, item(*number), stream, 10);
             }
@@ -98,11 +104,11 @@ mod tests {
         grants.applied(applied);
         assert_eq!(grants.refunds().len(), 2, "one was granted, two were not");
         let failed = reserve(&mut grants, &[3]);
-        grants.undone(failed, &mut scheduler);
+        grants.roll_back(failed, &mut scheduler);
         assert_eq!(grants.refunds(), [(stream, 10)]);
         let on_its_way = reserve(&mut grants, &[4]);
         assert_eq!(grants.end(), [(stream, 10)]);
-        grants.undone(on_its_way, &mut scheduler);
+        grants.roll_back(on_its_way, &mut scheduler);
         assert_eq!(grants.end(), [], "nothing goes back twice");
     }
 }

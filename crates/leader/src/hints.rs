@@ -14,7 +14,7 @@ use super::{Leader, Streams};
 use crate::StreamId;
 
 /// Octets of the reason for which a node leaves a destination or a lane alone: there may be a hundred thousand of them.
-const WHY_MAX: usize = 200;
+const REASON_BYTES_MAX: usize = 200;
 
 /// Octets of a parked lane's destination, class and tenant together, for the same reason: each is a name of DNS or shorter.
 const LANE_NAMES_MAX: usize = 3 * 255;
@@ -36,7 +36,7 @@ pub enum Hint {
         /// How long; 0: not any more.
         for_ms: u32,
         /// Its hosts say so; else none of them is reached.
-        answers: bool,
+        is_reachable: bool,
         /// For people; it may be empty.
         why: Arc<str>,
     },
@@ -53,7 +53,7 @@ pub enum Hint {
 
 /// What is left to do about a request when [`Streams::route`] has seen it.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Routed {
+pub enum RouteAction {
     /// Nothing.
     Done,
     /// It is for [`Leader::lease_request`] of this shard. Where that has no leader here, the stream is told `NotLeader`.
@@ -64,7 +64,7 @@ pub enum Routed {
 
 impl Streams {
     /// Takes in what a request says of the stream itself, and says which leaders are to hear of it.
-    pub fn route(&mut self, id: StreamId, request: Request) -> Routed {
+    pub fn route(&mut self, id: StreamId, request: Request) -> RouteAction {
         let shard = match &request {
             Request::Open(open) => open.shard,
             Request::Reattach(reattach) => reattach.shard,
@@ -82,34 +82,36 @@ impl Streams {
             }
             Request::Busy(busy) => {
                 let only = busy.lane.as_ref().map(|lane| lane.shard);
-                return busy_hint(busy).map_or(Routed::Done, |hint| self.address(id, only, hint));
+                return busy_hint(busy)
+                    .map_or(RouteAction::Done, |hint| self.address(id, only, hint));
             }
             Request::Limited(limited) => {
                 if let Some(stream) = self.get(id) {
                     stream.limited = limits_by_item(limited);
                 }
-                return Routed::Done;
+                return RouteAction::Done;
             }
-            Request::Credit(_) | Request::Hello(_) => return Routed::Done,
+            Request::Credit(_) | Request::Hello(_) => return RouteAction::Done,
         };
-        Routed::Request(shard, request)
+        RouteAction::Request(shard, request)
     }
 
     /// To the stream's lease sessions, or `only` to that of one shard.
-    fn address(&mut self, id: StreamId, only: Option<u32>, hint: Hint) -> Routed {
+    fn address(&mut self, id: StreamId, only: Option<u32>, hint: Hint) -> RouteAction {
         let Some(stream) = self.get(id) else {
-            return Routed::Done;
+            return RouteAction::Done;
         };
         let shards = only.map_or(0..=u32::MAX, |shard| shard..=shard);
         let sessions = stream.sessions.range(shards);
         let sessions = sessions.map(|(shard, session)| (*shard, *session));
-        Routed::Hint(sessions.collect(), hint)
+        RouteAction::Hint(sessions.collect(), hint)
     }
 }
 
 fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
     let all = limited.groups.iter().flat_map(|group| {
-        let limit: Arc<str> = group.limit[..group.limit.floor_char_boundary(WHY_MAX)].into();
+        let limit: Arc<str> =
+            group.limit[..group.limit.floor_char_boundary(REASON_BYTES_MAX)].into();
         let items = group.items.iter().filter_map(super::lease::item_id);
         items.map(move |item| (item, limit.clone()))
     });
@@ -119,13 +121,14 @@ fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
 /// `None`: it names a lane that no mail can have.
 fn busy_hint(busy: &v1::DestinationBusy) -> Option<Hint> {
     let destination = Destination::from_canonical(&busy.destination);
-    let why: Arc<str> = Arc::from(&busy.reason[..busy.reason.floor_char_boundary(WHY_MAX)]);
+    let why: Arc<str> =
+        Arc::from(&busy.reason[..busy.reason.floor_char_boundary(REASON_BYTES_MAX)]);
     let for_ms = busy.for_ms;
     let Some(lane) = &busy.lane else {
         return Some(Hint::Busy {
             destination,
             for_ms,
-            answers: busy.answers,
+            is_reachable: busy.answers,
             why,
         });
     };
@@ -149,20 +152,20 @@ impl Leader {
             Hint::Busy {
                 destination,
                 for_ms,
-                answers,
+                is_reachable,
                 why,
             } => {
                 self.busy(session, destination, *for_ms, now);
-                if *answers {
-                    self.scheduler.answers(session, destination);
+                if *is_reachable {
+                    self.scheduler.mark_reachable(session, destination);
                 }
                 if !why.is_empty() {
-                    self.scheduler.explain(session, destination, why);
+                    self.scheduler.set_busy_reason(session, destination, why);
                 }
             }
             Hint::Park {
                 lane, for_ms: 0, ..
-            } => self.scheduler.wake(session, lane),
+            } => self.scheduler.unpark(session, lane),
             Hint::Park { lane, for_ms, why } => {
                 let until = self.time(now).plus(u64::from(*for_ms));
                 self.scheduler.park(session, lane, until, why.clone());
@@ -183,8 +186,8 @@ impl Leader {
     }
 
     /// Where no delivery node may get mail of the destination: until when, and why.
-    pub fn pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
-        self.scheduler.pause(destination)
+    pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
+        self.scheduler.destination_pause(destination)
     }
 
     /// The same for one item, whose lane may be parked too.

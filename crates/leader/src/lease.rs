@@ -10,15 +10,15 @@ use proto::v1;
 use proto::v1::lease_event::What;
 use queue::scheduler::Credit;
 use queue::{
-    Command, GrantBatch, ItemId, LaneKey, LeaseSessionId, MessageFacts, RecipientId, SettleItem,
-    State, Timestamp, Token, Window,
+    Command, GrantBatch, ItemId, ItemState, LaneKey, LeaseBatch, LeaseSessionId, LeaseToken,
+    MessageFacts, RecipientId, SettleItem, Timestamp,
 };
 
-use super::grants::Reserved;
+use super::grants::CreditReservation;
 use super::planted::{Mutation as Bug, planted};
 use super::waiter::Waiter;
 use super::{Leader, LeaderContext, ShardRows, Streams};
-use crate::{HandoutId, Occasion, Outgoing, Piece, StreamId, Unreadable};
+use crate::{BodyPiece, HandoutId, HandoutReason, Outgoing, StreamId, UnreadableBody};
 
 /// Items that one entry grants at most: about 10 KiB of entry.
 const GRANTS_PER_ENTRY_MAX: usize = 256;
@@ -30,25 +30,25 @@ pub const HANDOUT_BODY_MAX: u64 = 1 << 20;
 pub(super) const DEADLINE: Duration = Duration::from_secs(600);
 
 /// What a slow receiver is expected to take, octets a second: it moves the deadline of big mail.
-const DEADLINE_RATE: u64 = 20_000;
+const SLOW_RECEIVER_BYTES_PER_SECOND: u64 = 20_000;
 
 /// An item whose grant was applied is handed out.
-pub(super) const GRANTED: (Occasion, bool) = (Occasion::Granted, false);
+pub(super) const GRANTED: (HandoutReason, bool) = (HandoutReason::Granted, false);
 
 impl Leader {
     /// Grants for whoever has room, and the entry of this window.
     pub(super) fn run_window(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let mut reserved = Reserved::default();
+        let mut reserved = CreditReservation::default();
         let grants = self.pick(&mut reserved, cx);
         let due = self
             .window_since
-            .is_some_and(|since| cx.now >= since + super::WINDOW);
+            .is_some_and(|since| cx.now >= since + super::BATCH_WINDOW);
         if grants.is_empty() && !due {
             return self.grants.applied(reserved);
         }
         self.window_since = None;
         let keepalives: Vec<_> = std::mem::take(&mut self.keepalives).into_iter().collect();
-        let window = Window {
+        let window = LeaseBatch {
             keepalives: keepalives.iter().map(|(s, _)| *s).collect(),
             grants,
             extends: std::mem::take(&mut self.extends),
@@ -58,7 +58,7 @@ impl Leader {
         }
         let early = planted(Bug::HandOutEarly).then(|| window.grants.clone());
         let waiter = Waiter::Window(keepalives, reserved);
-        self.propose(Command::Window(window), Bytes::new(), waiter, cx);
+        self.propose(Command::LeaseBatch(window), Bytes::new(), waiter, cx);
         for batch in early.into_iter().flatten() {
             let token = super::planted::guess(self.waiters.len());
             for (item, deadline) in batch.items {
@@ -69,13 +69,13 @@ impl Leader {
 
     fn pick(
         &mut self,
-        reserved: &mut Reserved,
+        reserved: &mut CreditReservation,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) -> Vec<GrantBatch> {
         let time = self.due_until(cx.now);
         let mut grants = Vec::new();
         for session in cx.streams.sessions_of(self.shard) {
-            let Some(stream) = cx.streams.of(self.shard, session) else {
+            let Some(stream) = cx.streams.for_session(self.shard, session) else {
                 continue;
             };
             if stream.credit_items == 0 || stream.credit_bytes <= 0 || self.is_ending(session) {
@@ -109,8 +109,8 @@ impl Leader {
 
     /// What is due or expires by then has its turn.
     pub(super) fn due_until(&mut self, now: Instant) -> Timestamp {
-        let hasty = u64::from(planted(Bug::Hasty)) * 3_000;
-        self.time(now).plus(hasty)
+        let early_ms = u64::from(planted(Bug::Hasty)) * 3_000;
+        self.time(now).plus(early_ms)
     }
 
     fn is_ending(&self, session: LeaseSessionId) -> bool {
@@ -118,12 +118,12 @@ impl Leader {
     }
 
     /// An express grant: one in the Append's own entry, for a lane in which nothing waits.
-    pub(super) fn express(
+    pub(super) fn express_grants(
         &mut self,
         facts: &MessageFacts,
         streams: &mut Streams,
         time: Timestamp,
-        reserved: &mut Reserved,
+        reserved: &mut CreditReservation,
     ) -> Vec<queue::ExpressGrant> {
         let mut grants = Vec::new();
         let sessions = streams.sessions_of(self.shard);
@@ -150,7 +150,7 @@ impl Leader {
                 if self.is_ending(session) {
                     continue;
                 }
-                let Some(stream) = streams.of(self.shard, session) else {
+                let Some(stream) = streams.for_session(self.shard, session) else {
                     continue;
                 };
                 let room = stream.credit_items > 0 && stream.credit_bytes > 0;
@@ -158,7 +158,11 @@ impl Leader {
                     items: stream.credit_items as usize,
                     bytes: u64::try_from(stream.credit_bytes).unwrap_or(0),
                 };
-                if room && self.scheduler.express(session, &lane, time, left) {
+                if room
+                    && self
+                        .scheduler
+                        .can_grant_on_append(session, &lane, time, left)
+                {
                     let id = ItemId {
                         message: facts.message,
                         number: number as u32,
@@ -187,8 +191,8 @@ impl Leader {
         &mut self,
         item: ItemId,
         session: LeaseSessionId,
-        grant: (Token, Timestamp),
-        (occasion, again): (Occasion, bool),
+        grant: (LeaseToken, Timestamp),
+        (occasion, again): (HandoutReason, bool),
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let wall_ms = self.wall_ms(cx.now);
@@ -237,7 +241,7 @@ impl Leader {
             cluster_time_ms: wall_ms,
             attempts: row.attempts,
             unreached: row.unreached,
-            lost_attempts: row.lost,
+            lost_attempts: row.lost_attempts,
             backlog: counts.map_or(0, |counts| counts.waiting),
             recipients,
             body: body.unwrap_or_default(),
@@ -271,7 +275,7 @@ impl Leader {
                 term,
                 attachment,
                 occasion,
-                again,
+                is_retry: again,
                 bytes: message.size.min(HANDOUT_BODY_MAX),
             };
             Outgoing::Read { event, pieces, id }
@@ -287,33 +291,37 @@ impl Leader {
     ///
     /// Its lease session may have gone to another stream since, come to the same one again, or to this leader from another one: then
     /// it was handed all that its node did not list, so this handout is void, and the node may be at work on the item.
-    pub fn unreadable(&mut self, what: Unreadable, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let deadline = self.awaited(&what, cx);
+    pub fn handle_unreadable_body(
+        &mut self,
+        failure: UnreadableBody,
+        cx: &mut LeaderContext<'_, impl ShardRows>,
+    ) {
+        let deadline = self.pending_handout_deadline(&failure, cx);
         if let Some(deadline) = deadline
-            && !what.id.again
+            && !failure.id.is_retry
         {
-            let grant = (what.token, deadline);
-            let occasion = (what.id.occasion, true);
-            return self.hand_out(what.item, what.session, grant, occasion, cx);
+            let grant = (failure.token, deadline);
+            let occasion = (failure.id.occasion, true);
+            return self.hand_out(failure.item, failure.session, grant, occasion, cx);
         }
         // Its node never saw the handout: the credit that it took is the node's own again.
-        cx.streams.give_back(what.id.stream, what.id.bytes);
+        cx.streams.refund(failure.id.stream, failure.id.bytes);
         if deadline.is_none() {
             return;
         }
         // On this very stream an earlier handout of the grant may have reached the node, after it had said what it holds.
-        let repeated = what.id.occasion == Occasion::Unlisted && what.id.attachment > 1;
+        let repeated = failure.id.occasion == HandoutReason::Unlisted && failure.id.attachment > 1;
         if repeated && !planted(Bug::TakesBackBlindly) {
-            return self.ask(what.item, what.token, what.session, cx);
+            return self.probe_lease(failure.item, failure.token, failure.session, cx);
         }
-        tracing::error!(message = %what.item.message, number = what.item.number, shard = self.shard, reason = what.reason,
+        tracing::error!(message = %failure.item.message, number = failure.item.number, shard = self.shard, reason = failure.reason,
             "the body cannot be read for its handout; the item is tried again later, and held after some times. \
              Look at this node's disk; moving the shard's leader to another node lets that one's copy be used");
         metrics::counter!("postroad_bodies_unreadable_total").increment(1);
         let settle = SettleItem {
-            item: what.item,
-            token: what.token,
-            session: what.session,
+            item: failure.item,
+            token: failure.token,
+            session: failure.session,
             release: true,
             results: Vec::new(),
             retry: Some(self.lost_retry(cx.now)),
@@ -321,19 +329,19 @@ impl Leader {
             reports: Vec::new(),
         };
         if !planted(Bug::TakesBackBlindly) {
-            self.taken_back.insert((what.item, what.token));
+            self.taken_back.insert((failure.item, failure.token));
         }
         self.take_back(settle, cx);
     }
 
     /// The deadline of the grant that a handout was for; `None`: its node does not wait for this handout any more.
-    fn awaited(
+    fn pending_handout_deadline(
         &self,
-        what: &Unreadable,
+        failure: &UnreadableBody,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) -> Option<Timestamp> {
-        let row = cx.rows.items().get(&what.item)?;
-        let State::Leased {
+        let row = cx.rows.items().get(&failure.item)?;
+        let ItemState::Leased {
             session,
             token,
             deadline,
@@ -342,9 +350,9 @@ impl Leader {
             return None;
         };
         let attached = self.attachment(session, cx.streams);
-        let void =
-            attached != Some((what.id.stream, what.id.attachment)) || self.term != what.id.term;
-        let granted = (token, session) == (what.token, what.session) && self.ready;
+        let void = attached != Some((failure.id.stream, failure.id.attachment))
+            || self.term != failure.id.term;
+        let granted = (token, session) == (failure.token, failure.session) && self.ready;
         let counts = granted && (!void || planted(Bug::TakesBackBlindly));
         counts.then_some(deadline)
     }
@@ -355,7 +363,7 @@ impl Leader {
         session: LeaseSessionId,
         streams: &mut Streams,
     ) -> Option<(StreamId, u64)> {
-        let stream = streams.of(self.shard, session)?;
+        let stream = streams.for_session(self.shard, session)?;
         Some((stream.id, *stream.attachments.get(&self.shard)?))
     }
 
@@ -388,9 +396,9 @@ fn open_recipients(
 }
 
 /// Where the log has the parts of a body. A part that it has not is left out: the read then ends short and says so.
-pub(super) fn pieces(rows: &mut impl ShardRows, body: &[queue::Extent]) -> Vec<Piece> {
+pub(super) fn pieces(rows: &mut impl ShardRows, body: &[queue::Extent]) -> Vec<BodyPiece> {
     let at = |e: &queue::Extent| {
-        Some(Piece {
+        Some(BodyPiece {
             index: e.index,
             location: rows.locate(e.index)?,
             offset: e.offset,
@@ -401,7 +409,7 @@ pub(super) fn pieces(rows: &mut impl ShardRows, body: &[queue::Extent]) -> Vec<P
 }
 
 fn deadline(time: Timestamp, size: u64) -> Timestamp {
-    Timestamp(time.0 + DEADLINE.as_millis() as u64 + size * 1000 / DEADLINE_RATE)
+    Timestamp(time.0 + DEADLINE.as_millis() as u64 + size * 1000 / SLOW_RECEIVER_BYTES_PER_SECOND)
 }
 
 /// To the wire.
@@ -421,6 +429,6 @@ pub fn item_id(item: &v1::ItemRef) -> Option<ItemId> {
 }
 
 /// Whether an item is Leased by this very grant.
-pub(super) fn is_granted(state: &State, token: Token) -> bool {
-    matches!(state, State::Leased { token: t, .. } if *t == token)
+pub(super) fn is_granted(state: &ItemState, token: LeaseToken) -> bool {
+    matches!(state, ItemState::Leased { token: t, .. } if *t == token)
 }

@@ -2,7 +2,7 @@
 //!
 //! A [`Leader`] exists for each shard that this node leads, and only for the term that it leads in. It answers from
 //! applied rows and from what it has itself proposed; whatever needs time, policy or chance is decided here and
-//! written into the command. It does no I/O: what it wants done lies in [`Out`] when a call returns.
+//! written into the command. It does no I/O: what it wants done lies in [`LeaderOutput`] when a call returns.
 //!
 //! Before it has applied an entry of its own term it does not know what its predecessor left, and answers Busy.
 
@@ -52,24 +52,24 @@ pub use admin::ACT_ITEMS_MAX;
 pub use bodies::BodyCache;
 pub use clock::{ClockOffset, WALL_TOLERANCE};
 pub use context::{Environment, LeaderContext};
-pub use hints::{Hint, Routed};
+pub use hints::{Hint, RouteAction};
 pub use lease::{item_id, item_ref};
-pub use out::{Answer, Out};
+pub use out::{Answer, LeaderOutput};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
-pub use report::Pending;
+pub use report::PendingHeaderRead;
 pub use request::{
-    AppendKind, Failure, GroupOrder, HandoutId, Occasion, Outgoing, Piece, ReportSettings,
-    RequestId, StreamId, Ticket, Unreadable,
+    AppendKind, BodyPiece, GroupOrder, HandoutId, HandoutReason, Outgoing, ProposalFailure,
+    ReportSettings, RequestId, StreamId, Ticket, UnreadableBody,
 };
 pub use rows::ShardRows;
 pub use streams::{LeaseStream, Streams};
-pub use upgrade::{KnownVersions, Upgrade, UpgradeChoice, UpgradeGate};
+pub use upgrade::{KnownVersions, UpgradeChoice, UpgradeGate, UpgradeStatus};
 
 use availability::DeliveryAvailability;
-use chunks::Chunks;
+use chunks::ChunkQueue;
 use clock::ClusterClock;
-use grants::Grants;
+use grants::CreditLedger;
 use lease::GRANTED;
 use planted::{Mutation as Bug, planted};
 use waiter::Waiter;
@@ -88,7 +88,7 @@ pub struct Policy {
 
 /// Keepalives, and settles that something waits for, gather this long before they become an entry: long enough that a busy shard writes
 /// few entries, short beside a round trip to another machine.
-pub const WINDOW: Duration = Duration::from_millis(2);
+pub const BATCH_WINDOW: Duration = Duration::from_millis(2);
 
 /// A settle that nothing waits for goes with its shard's next append, in the same write and the same frames, or else after this time.
 /// It stays short: if this leader and the delivery node's journal are both lost meanwhile, the item is delivered twice.
@@ -97,7 +97,7 @@ pub const SETTLE_WAIT: Duration = Duration::from_millis(25);
 /// What the leader keeps of a lease session beside its row.
 struct Liveness {
     /// Of the last applied keepalive, or the beginning of this leader.
-    heard: Instant,
+    last_keepalive: Instant,
     /// An ExpireSession is on its way.
     ending: bool,
 }
@@ -113,7 +113,7 @@ pub struct Leader {
     /// The last entry that its rows have.
     applied: u64,
     ready: bool,
-    waits: bool,
+    awaits_policy: bool,
     clock: ClusterClock,
     /// After a gap that did not count: the next item to make due.
     retry_from: Option<ItemId>,
@@ -128,7 +128,7 @@ pub struct Leader {
     extends: Vec<queue::GrantBatch>,
     settles: Vec<(queue::SettleItem, RequestId)>,
     settle_data: Vec<Bytes>,
-    asked: HashMap<ItemId, Instant>,
+    probed_at: HashMap<ItemId, Instant>,
     timers_busy: HashSet<ItemId>,
     /// More timers were due than are worked on at once.
     timers_left: bool,
@@ -136,9 +136,9 @@ pub struct Leader {
     timers_from: Option<queue::TimerKey>,
     availability: DeliveryAvailability,
     /// Leased items that a person or their delivery node wants tried now: when the attempt that runs reaches no host, another one follows at once.
-    hurried: HashSet<ItemId>,
+    retry_requested: HashSet<ItemId>,
     /// Grants that are on their way back, because their bodies cannot be read: they are not handed out again meanwhile.
-    taken_back: HashSet<(ItemId, queue::Token)>,
+    taken_back: HashSet<(ItemId, queue::LeaseToken)>,
     /// Those of them whose entry came to nothing.
     to_take_back: Vec<queue::SettleItem>,
     next_timer_scan: Instant,
@@ -146,10 +146,10 @@ pub struct Leader {
     /// When the gathered settles become an entry at the latest.
     settles_due: Option<Instant>,
     slow_cursor: Option<(LeaseSessionId, ItemId)>,
-    grants: Grants,
-    chunks: Chunks,
-    pass: upkeep::Pass,
-    depth: depth::Depth,
+    grants: CreditLedger,
+    chunks: ChunkQueue,
+    pass: upkeep::DigestPass,
+    depth: depth::DepthGauges,
 }
 
 /// What a leader is made from.
@@ -162,8 +162,8 @@ pub struct LeaderConfig {
     pub policy: Policy,
     /// The last entry that its rows have.
     pub applied: u64,
-    /// The policy is not known yet: it decides nothing before [`Leader::go_on`].
-    pub waits: bool,
+    /// The policy is not known yet: it decides nothing before [`Leader::policy_ready`].
+    pub awaits_policy: bool,
     /// Chance: jitter and ids of reports.
     pub seed: u64,
     /// Tickets are unique within the process.
@@ -180,7 +180,7 @@ impl Leader {
             term: config.term,
             applied: config.applied,
             ready: false,
-            waits: config.waits,
+            awaits_policy: config.awaits_policy,
             clock: ClusterClock::elected(own_ms, others, now),
             retry_from: None,
             policy: config.policy,
@@ -196,22 +196,22 @@ impl Leader {
             extends: Vec::new(),
             settles: Vec::new(),
             settle_data: Vec::new(),
-            asked: HashMap::new(),
+            probed_at: HashMap::new(),
             timers_busy: HashSet::new(),
             timers_left: false,
             timers_from: None,
             availability: DeliveryAvailability::default(),
-            hurried: HashSet::new(),
+            retry_requested: HashSet::new(),
             taken_back: HashSet::new(),
             to_take_back: Vec::new(),
             next_timer_scan: now,
             window_since: None,
             settles_due: None,
             slow_cursor: None,
-            grants: Grants::default(),
-            chunks: Chunks::default(),
-            pass: upkeep::Pass::new(now),
-            depth: depth::Depth::new(config.group),
+            grants: CreditLedger::default(),
+            chunks: ChunkQueue::default(),
+            pass: upkeep::DigestPass::new(now),
+            depth: depth::DepthGauges::new(config.group),
         }
     }
 
@@ -242,8 +242,8 @@ impl Leader {
     }
 
     /// The policy is known, or nobody will tell it. `applied`: the term of the last entry that was applied.
-    pub fn go_on(&mut self, applied: u64, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        self.waits = false;
+    pub fn policy_ready(&mut self, applied: u64, cx: &mut LeaderContext<'_, impl ShardRows>) {
+        self.awaits_policy = false;
         if applied == self.term && !self.ready {
             self.begin(cx);
         }
@@ -257,14 +257,14 @@ impl Leader {
         self.scheduler = Scheduler::start(cx.rows, queue::scheduler::Limits::default());
         self.scheduler.load(cx.rows, time);
         for (id, _) in cx.rows.sessions().range(None, SESSIONS_MAX) {
-            self.heard_of(id, cx.now);
+            self.track_session(id, cx.now);
         }
         cx.streams.leader_changed(self.shard, cx.out);
     }
 
-    fn heard_of(&mut self, session: LeaseSessionId, now: Instant) {
+    fn track_session(&mut self, session: LeaseSessionId, now: Instant) {
         let liveness = Liveness {
-            heard: now,
+            last_keepalive: now,
             ending: false,
         };
         self.sessions.insert(session, liveness);
@@ -299,19 +299,30 @@ impl Leader {
     }
 
     /// A proposal that has no known index.
-    pub fn failed(&mut self, ticket: Ticket, why: Failure, leader_address: &str, out: &mut Out) {
+    pub fn fail_proposal(
+        &mut self,
+        ticket: Ticket,
+        failure: ProposalFailure,
+        leader_address: &str,
+        out: &mut LeaderOutput,
+    ) {
         if let Some(waiter) = self.waiters.remove(&ticket) {
-            self.fail(waiter, why, leader_address, out);
+            self.fail(waiter, failure, leader_address, out);
         }
     }
 
     /// Leadership is over: all that waits has an unknown fate, and the clients ask the next leader.
-    pub fn ended(mut self, leader_address: &str, streams: &mut Streams, out: &mut Out) {
+    pub fn step_down(
+        mut self,
+        leader_address: &str,
+        streams: &mut Streams,
+        out: &mut LeaderOutput,
+    ) {
         for waiter in std::mem::take(&mut self.waiters).into_values() {
-            self.fail(waiter, Failure::Unknown, leader_address, out);
+            self.fail(waiter, ProposalFailure::Unknown, leader_address, out);
         }
         for (stream, bytes) in self.grants.end() {
-            streams.give_back(stream, bytes);
+            streams.refund(stream, bytes);
         }
         let settles = std::mem::take(&mut self.settles).into_iter();
         out.answers.extend(settles.map(|(_, request)| {
@@ -330,19 +341,19 @@ impl Leader {
     }
 
     /// Something of the next window is there.
-    fn gather(&mut self, now: Instant) {
+    fn open_window(&mut self, now: Instant) {
         self.window_since.get_or_insert(now);
     }
 
     /// When [`Leader::run`] has something to do without any event.
     pub fn next_wake(&mut self, streams: &Streams, now: Instant) -> Instant {
         if !self.ready {
-            return now + BEGIN_LOOK;
+            return now + READY_POLL_INTERVAL;
         }
         let scan = self.next_timer_scan;
         let mut wake = self.settles_due.map_or(scan, |due| due.min(scan));
         if let Some(since) = self.window_since {
-            wake = wake.min(since + WINDOW);
+            wake = wake.min(since + BATCH_WINDOW);
         }
         let due = match streams.has_credit() {
             true => self.scheduler.next_wake(),
@@ -351,7 +362,7 @@ impl Leader {
         if let Some(due) = due {
             let left = Duration::from_millis(due.0.saturating_sub(self.time(now).0));
             // A due time may be as far as a clock can tell; nobody sleeps that long.
-            wake = wake.min(now + left.min(TIMER_SCAN));
+            wake = wake.min(now + left.min(TIMER_SCAN_INTERVAL));
         }
         wake
     }
@@ -365,7 +376,7 @@ impl Leader {
         self.clock.slept(environment.slept_ms);
         let refunds = self.grants.refunds().into_iter();
         for (stream, bytes) in refunds.filter(|_| !planted(Bug::CreditForgotten)) {
-            cx.streams.give_back(stream, bytes);
+            cx.streams.refund(stream, bytes);
         }
         let time = self.time(cx.now);
         self.scheduler.advance(time);
@@ -379,23 +390,23 @@ impl Leader {
             self.run_timers(cx);
         }
         if cx.now >= self.next_timer_scan {
-            self.next_timer_scan = cx.now + TIMER_SCAN;
+            self.next_timer_scan = cx.now + TIMER_SCAN_INTERVAL;
             self.store_clock_offset(cx);
             self.retry_after_gap(cx);
-            self.depth.show(&cx.rows.shard());
+            self.depth.update(&cx.rows.shard());
             self.expire_sessions(cx);
             for settle in std::mem::take(&mut self.to_take_back) {
                 self.take_back(settle, cx);
             }
             if !cx.streams.sessions_of(self.shard).is_empty() {
                 let time = self.time(cx.now);
-                self.availability.are_there(time);
+                self.availability.record_available(time);
             }
             self.run_timers(cx);
             self.expire_uploads(cx);
             self.expire_records(cx);
-            self.ask_the_slow(cx);
-            self.raise_version(environment.members_know, cx);
+            self.probe_overdue_leases(cx);
+            self.raise_version(environment.voters_supported_version, cx);
             self.compare_replicas(cx);
         }
     }
@@ -411,7 +422,7 @@ impl Leader {
     ) {
         self.applied = index;
         let own = term == self.term || planted(Bug::DecidesEarly);
-        if own && !self.ready && !self.waits {
+        if own && !self.ready && !self.awaits_policy {
             self.begin(cx);
         }
         planted::follow(effects);
@@ -453,18 +464,18 @@ impl Leader {
             Effect::ReportDue { message, due } if self.ready && *due <= self.time(cx.now) => {
                 self.run_report(*message, false, cx);
             }
-            Effect::Ungranted { item, .. } => {
-                self.asked.remove(item);
-                self.hurried.remove(item);
+            Effect::LeaseEnded { item, .. } => {
+                self.probed_at.remove(item);
+                self.retry_requested.remove(item);
             }
             Effect::Revoke { item, session } => {
                 let streams = &mut *cx.streams;
                 streams.revoke(self.shard, *session, *item, cx.out);
             }
-            Effect::SessionOpened { session, .. } => self.heard_of(*session, cx.now),
+            Effect::SessionOpened { session, .. } => self.track_session(*session, cx.now),
             Effect::KeptAlive { session } => {
                 if let Some(liveness) = self.sessions.get_mut(session) {
-                    liveness.heard = cx.now;
+                    liveness.last_keepalive = cx.now;
                 }
             }
             Effect::SessionEnded { session, reason } => {
@@ -483,10 +494,10 @@ impl Leader {
 }
 
 /// How often a leader that may not begin yet is looked at: what it waits for may come without an event.
-const BEGIN_LOOK: Duration = Duration::from_millis(20);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How often notices, expiries, uploads and lease sessions are looked at: none of them is needed to the second.
-const TIMER_SCAN: Duration = Duration::from_secs(1);
+const TIMER_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lease sessions of one shard that are looked at: a pool of delivery nodes is far smaller.
 const SESSIONS_MAX: usize = 10_000;

@@ -5,18 +5,18 @@ use proto::v1::lease_event::What;
 use proto::v1::{AppendOutcome, SettleOutcome};
 use replica::node::Proposal;
 
-use super::Pending;
-use crate::{Outgoing, Piece, RequestId, StreamId, Ticket};
+use super::PendingHeaderRead;
+use crate::{BodyPiece, Outgoing, RequestId, StreamId, Ticket};
 
 /// What a leader wants done.
 #[derive(Default)]
-pub struct Out {
+pub struct LeaderOutput {
     /// To be proposed, in order.
     pub proposals: Vec<Proposal>,
     /// The requests whose proposals are answered at commit, which needs no word of the leader's.
     pub at_commit: Vec<(Ticket, RequestId)>,
     /// Header blocks to be read; the work goes on when they are there.
-    pub reads: Vec<(Pending, Vec<Piece>)>,
+    pub reads: Vec<(PendingHeaderRead, Vec<BodyPiece>)>,
     /// Requests that come to their end. What an answer promises is committed when it stands here.
     pub answers: Vec<(RequestId, Answer)>,
     /// What delivery nodes hear on their Lease streams, in order.
@@ -36,7 +36,7 @@ pub enum Answer {
     Records(v1::WriteRecordsResponse),
 }
 
-impl Out {
+impl LeaderOutput {
     pub(super) fn answer_append(&mut self, request: RequestId, outcome: AppendOutcome) {
         let answer = Answer::Append(outcome, String::new());
         self.answers.push((request, answer));

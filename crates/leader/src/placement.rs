@@ -8,7 +8,7 @@ use proto::client::state_machine;
 use proto::v1;
 use queue::control::group_of;
 use queue::control::log_group;
-use queue::control::place::Map;
+use queue::control::place::PlacementMap;
 use queue::control::{ControlCommand, ControlState, NodeRow, Placement, node_of};
 use replica::wire::control::{node_from_wire, node_to_wire};
 use replica::wire::members::from_row;
@@ -17,13 +17,13 @@ use crate::GroupOrder;
 
 /// Groups that change their members at once. Each move copies a replica: more of them at once would only make each slower,
 /// and the mail that passes meanwhile.
-const MOVES_AT_ONCE: usize = 4;
+const CONCURRENT_MOVES_MAX: usize = 4;
 /// A new leader looks so long before it moves anything: every node reports twice in that time.
-const LOOK_FIRST: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 /// What a node said counts for so long.
-const REPORT_COUNTS: Duration = Duration::from_secs(3);
+const REPORT_TTL: Duration = Duration::from_secs(3);
 /// A node that says nothing for so long is given no replicas. It keeps those it has until somebody removes it.
-pub const SILENT: Duration = Duration::from_secs(5);
+pub const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 /// A replica on its way to a node that has been silent for so long goes elsewhere: longer than a restart takes, and short
 /// beside the copying that begins anew.
 const TARGET_LOST: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ const SETTLED_AFTER: Duration = Duration::from_millis(1_500);
 /// A removed node that says nothing is forgotten after this: its disk is lost, or it was stopped.
 const GONE_AFTER: Duration = Duration::from_secs(5);
 /// A node that was forgotten is told so for this long.
-const FAREWELL: Duration = Duration::from_secs(10);
+const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 /// What was proposed, so that it is not proposed twice at once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -55,7 +55,7 @@ pub enum ProposalKind {
 }
 
 /// What was heard of a node.
-pub struct Heard {
+pub struct NodeReport {
     /// When it last answered.
     pub at: Instant,
     /// What it said.
@@ -63,7 +63,7 @@ pub struct Heard {
 }
 
 /// Where a group is on its way from and to.
-struct UnderWay {
+struct MoveInProgress {
     /// Nodes that vote now.
     voters: BTreeSet<u64>,
     /// Nodes that shall vote and do not yet.
@@ -75,15 +75,15 @@ pub struct PlacementController {
     /// Since when it looks.
     since: Instant,
     /// What each node said last.
-    pub heard: BTreeMap<u64, Heard>,
+    pub last_report: BTreeMap<u64, NodeReport>,
     /// Why a node was not reached, or does not listen.
-    pub trouble: BTreeMap<u64, String>,
+    pub errors: BTreeMap<u64, String>,
     /// (version, since when) of placements that the members agree with.
     agree: BTreeMap<u32, (u64, Instant)>,
     /// Versions that were seen to be settled: that is never undone.
     settled: BTreeMap<u32, u64>,
     /// Nodes that were forgotten: their addresses, and when.
-    farewell: BTreeMap<u64, (String, Instant)>,
+    forgotten: BTreeMap<u64, (String, Instant)>,
 }
 
 impl PlacementController {
@@ -91,27 +91,33 @@ impl PlacementController {
     pub fn new(now: Instant) -> PlacementController {
         PlacementController {
             since: now,
-            heard: BTreeMap::new(),
-            trouble: BTreeMap::new(),
+            last_report: BTreeMap::new(),
+            errors: BTreeMap::new(),
             agree: BTreeMap::new(),
             settled: BTreeMap::new(),
-            farewell: BTreeMap::new(),
+            forgotten: BTreeMap::new(),
         }
     }
 
     /// A node answered, or did not.
-    pub fn hear(&mut self, node: u64, report: Result<Box<v1::SteerReport>, String>, now: Instant) {
+    pub fn record_report(
+        &mut self,
+        node: u64,
+        report: Result<Box<v1::SteerReport>, String>,
+        now: Instant,
+    ) {
         match report {
             Ok(report) => {
                 match report.refusal.is_empty() {
-                    true => self.trouble.remove(&node),
-                    false => self.trouble.insert(node, report.refusal.clone()),
+                    true => self.errors.remove(&node),
+                    false => self.errors.insert(node, report.refusal.clone()),
                 };
                 let report = *report;
-                self.heard.insert(node, Heard { at: now, report });
+                self.last_report
+                    .insert(node, NodeReport { at: now, report });
             }
-            Err(why) => {
-                self.trouble.insert(node, why);
+            Err(reason) => {
+                self.errors.insert(node, reason);
             }
         }
     }
@@ -119,9 +125,9 @@ impl PlacementController {
     /// What nodes say of themselves.
     pub fn rows(&self) -> BTreeMap<u64, NodeRow> {
         let rows = self
-            .heard
+            .last_report
             .values()
-            .filter_map(|heard| heard.report.node.clone());
+            .filter_map(|last_report| last_report.report.node.clone());
         rows.filter_map(|row| node_from_wire(row).ok()).collect()
     }
 
@@ -136,21 +142,23 @@ impl PlacementController {
         let (mut all, mut behind) = (own, Vec::new());
         let known = state.nodes.keys().chain(&state.expected);
         for node in known.chain(&state.joining) {
-            let heard = self.heard.get(node);
-            let Some(heard) = heard.filter(|heard| now < heard.at + REPORT_COUNTS) else {
+            let last_report = self.last_report.get(node);
+            let Some(last_report) =
+                last_report.filter(|last_report| now < last_report.at + REPORT_TTL)
+            else {
                 all = 0;
                 behind.push(format!("queue node {node}"));
                 continue;
             };
-            let program = state_machine(heard.report.state_machine);
+            let program = state_machine(last_report.report.state_machine);
             if program < own {
                 behind.push(format!("queue node {node}"));
             }
             all = all.min(program);
-            if heard.report.clients_state_machine > 0 {
-                all = all.min(heard.report.clients_state_machine);
+            if last_report.report.clients_state_machine > 0 {
+                all = all.min(last_report.report.clients_state_machine);
             }
-            behind.extend(heard.report.old_clients.iter().cloned());
+            behind.extend(last_report.report.old_clients.iter().cloned());
         }
         behind.sort();
         behind.dedup();
@@ -160,11 +168,11 @@ impl PlacementController {
     /// What the leader of a group says of it: the one of the highest term, if it is no old news.
     pub fn leader_of(&self, group: u32, now: Instant) -> Option<(u64, &v1::ReplicaReport)> {
         let fresh = self
-            .heard
+            .last_report
             .iter()
-            .filter(|(_, heard)| now < heard.at + REPORT_COUNTS);
-        let replicas = fresh.flat_map(|(node, heard)| {
-            heard
+            .filter(|(_, last_report)| now < last_report.at + REPORT_TTL);
+        let replicas = fresh.flat_map(|(node, last_report)| {
+            last_report
                 .report
                 .replicas
                 .iter()
@@ -175,14 +183,14 @@ impl PlacementController {
     }
 
     /// It has looked for long enough to know who answers. Until then silence means nothing.
-    pub fn has_looked(&self, now: Instant) -> bool {
-        now >= self.since + LOOK_FIRST
+    pub fn is_warmed_up(&self, now: Instant) -> bool {
+        now >= self.since + WARM_UP
     }
 
     /// How long nothing was heard of a node; `None`: never.
     pub fn silence(&self, node: u64, now: Instant) -> Option<Duration> {
-        let heard = self.heard.get(&node)?;
-        Some(now.saturating_duration_since(heard.at))
+        let last_report = self.last_report.get(&node)?;
+        Some(now.saturating_duration_since(last_report.at))
     }
 
     /// How long a node has been silent at least: a leader that never heard of it knows only since when it looks.
@@ -191,21 +199,21 @@ impl PlacementController {
         self.silence(node, now).unwrap_or(looked)
     }
 
-    fn speaks(&self, node: u64, now: Instant) -> bool {
+    fn is_responsive(&self, node: u64, now: Instant) -> bool {
         self.silence(node, now)
-            .is_some_and(|silence| silence < SILENT)
+            .is_some_and(|silence| silence < UNRESPONSIVE_AFTER)
     }
 
     /// Looks which groups are where they shall be.
-    pub fn look(&mut self, state: &ControlState, now: Instant) {
+    pub fn update_settled(&mut self, state: &ControlState, now: Instant) {
         for (id, placement) in &state.groups {
             if self.is_settled(*id, placement) {
                 continue;
             }
-            let says = self
+            let matches = self
                 .leader_of(*id, now)
-                .map(|(_, replica)| agrees(replica, placement));
-            match says {
+                .map(|(_, replica)| matches_placement(replica, placement));
+            match matches {
                 Some(true) => {
                     let agree = self.agree.entry(*id).or_insert((placement.version, now));
                     if agree.0 != placement.version {
@@ -230,11 +238,16 @@ impl PlacementController {
 
     /// The nodes that vote in a group now, and those that its replicas are on their way to, by the word of its leader;
     /// `None`: nobody leads it now.
-    fn under_way(&self, group: u32, placement: &Placement, now: Instant) -> Option<UnderWay> {
+    fn move_in_progress(
+        &self,
+        group: u32,
+        placement: &Placement,
+        now: Instant,
+    ) -> Option<MoveInProgress> {
         let (_, replica) = self.leader_of(group, now)?;
         let voters = &replica.members.as_ref()?.voters;
         let wanted = placement.voters.iter();
-        Some(UnderWay {
+        Some(MoveInProgress {
             voters: voters.iter().map(|peer| node_of(*peer)).collect(),
             targets: wanted
                 .filter(|peer| !voters.contains(peer))
@@ -244,17 +257,17 @@ impl PlacementController {
     }
 
     /// On its way to a node that is to leave meanwhile, or that died: it turns round.
-    fn is_in_vain(&self, way: &UnderWay, map: &Map, now: Instant) -> bool {
+    fn is_target_lost(&self, way: &MoveInProgress, map: &PlacementMap, now: Instant) -> bool {
         way.targets.iter().any(|node| {
             self.silent_for(*node, now) >= TARGET_LOST
-                || map.nodes.get(node).is_none_or(|node| !node.hosts)
+                || map.nodes.get(node).is_none_or(|node| !node.can_host)
         })
     }
 
     /// It answers, and its disk has room for a copy.
-    fn takes(&self, node: u64, now: Instant) -> bool {
-        let full = |heard: &Heard| heard.report.full;
-        self.speaks(node, now) && !self.heard.get(&node).is_some_and(full)
+    fn accepts_replicas(&self, node: u64, now: Instant) -> bool {
+        let full = |last_report: &NodeReport| last_report.report.full;
+        self.is_responsive(node, now) && !self.last_report.get(&node).is_some_and(full)
     }
 
     /// The next moves, and what else follows from what is seen. `pending`: what was proposed already. `wall_ms`: the wall
@@ -266,17 +279,17 @@ impl PlacementController {
         now: Instant,
         wall_ms: u64,
     ) -> Vec<(ProposalKind, ControlCommand)> {
-        if !self.has_looked(now) {
+        if !self.is_warmed_up(now) {
             return Vec::new();
         }
         let mut commands = self.forget(state, now);
-        commands.extend(self.end_rests(state, wall_ms));
+        commands.extend(self.end_leadership_pauses(state, wall_ms));
         let mut map = state.map();
         for (id, node) in &mut map.nodes {
-            node.takes = self.takes(*id, now);
+            node.accepts_replicas = self.accepts_replicas(*id, now);
         }
         let mut busy: BTreeSet<u32> = BTreeSet::new();
-        // Only what copies now counts against [`MOVES_AT_ONCE`]: a group without a leader or with a dead target would
+        // Only what copies now counts against [`CONCURRENT_MOVES_MAX`]: a group without a leader or with a dead target would
         // otherwise keep all others from being repaired.
         let mut moving = 0;
         let mut moved = BTreeSet::new();
@@ -285,10 +298,10 @@ impl PlacementController {
             if self.is_settled(*id, placement) && !proposed {
                 continue;
             }
-            let way = self.under_way(*id, placement, now);
+            let way = self.move_in_progress(*id, placement, now);
             if !proposed
                 && let Some(way) = &way
-                && self.is_in_vain(way, &map, now)
+                && self.is_target_lost(way, &map, now)
             {
                 // Back to what it is; from there the planner finds another way.
                 if let Some(group) = map.groups.get_mut(id) {
@@ -298,11 +311,15 @@ impl PlacementController {
                 continue;
             }
             busy.insert(*id);
-            let answers = |way: &UnderWay| way.targets.iter().all(|node| self.speaks(*node, now));
+            let answers = |way: &MoveInProgress| {
+                way.targets
+                    .iter()
+                    .all(|node| self.is_responsive(*node, now))
+            };
             moving += usize::from(proposed || way.as_ref().is_some_and(answers));
         }
-        while moving < MOVES_AT_ONCE
-            && let Some((group, change)) = map.next(&busy)
+        while moving < CONCURRENT_MOVES_MAX
+            && let Some((group, change)) = map.next_step(&busy)
         {
             busy.insert(group);
             map.apply(group, change);
@@ -317,7 +334,7 @@ impl PlacementController {
     fn places(
         &self,
         state: &ControlState,
-        map: &Map,
+        map: &PlacementMap,
         moved: &BTreeSet<u32>,
         busy: &BTreeSet<u32>,
     ) -> Vec<(ProposalKind, ControlCommand)> {
@@ -354,20 +371,21 @@ impl PlacementController {
             let out = state.groups.iter().all(|(id, placement)| {
                 placement.peer_on(node).is_none() && self.is_settled(*id, placement)
             });
-            let heard = self.heard.get(&node);
+            let last_report = self.last_report.get(&node);
             let silent = match self.silence(node, now) {
                 Some(silence) => silence >= GONE_AFTER,
                 None => now >= self.since + GONE_AFTER,
             };
             let empty = |it: &v1::SteerReport| it.replicas.is_empty() && !it.has_history;
-            if out && (silent || heard.is_some_and(|heard| empty(&heard.report))) {
+            if out && (silent || last_report.is_some_and(|last_report| empty(&last_report.report)))
+            {
                 gone.push(node);
             }
         }
         for node in &gone {
             if let Some(row) = state.nodes.get(node) {
                 let farewell = (row.peer_address.to_string(), now);
-                self.farewell.insert(*node, farewell);
+                self.forgotten.insert(*node, farewell);
             }
         }
         let forget = |node| {
@@ -380,17 +398,21 @@ impl PlacementController {
     }
 
     /// Who was asked to rest, and started anew or rested enough.
-    fn end_rests(&self, state: &ControlState, wall_ms: u64) -> Vec<(ProposalKind, ControlCommand)> {
-        let resting = state.resting.iter();
+    fn end_leadership_pauses(
+        &self,
+        state: &ControlState,
+        wall_ms: u64,
+    ) -> Vec<(ProposalKind, ControlCommand)> {
+        let resting = state.leadership_pauses.iter();
         let over = resting.filter(|(node, rest)| {
-            let heard = self.heard.get(*node);
+            let last_report = self.last_report.get(*node);
             wall_ms >= rest.until_ms
-                || heard.is_some_and(|heard| heard.report.process != rest.process)
+                || last_report.is_some_and(|last_report| last_report.report.process != rest.process)
         });
         over.map(|(&node, _)| {
             (
                 ProposalKind::EndRest(node),
-                ControlCommand::EndRest { node },
+                ControlCommand::ResumeLeadership { node },
             )
         })
         .collect()
@@ -427,9 +449,9 @@ impl PlacementController {
             state_machine: state.version_in_force(),
             ..Default::default()
         };
-        self.farewell
-            .retain(|_, (_, since)| now < *since + FAREWELL);
-        let farewell = self.farewell.iter();
+        self.forgotten
+            .retain(|_, (_, since)| now < *since + REMOVAL_NOTICE_PERIOD);
+        let farewell = self.forgotten.iter();
         let mut addresses: BTreeMap<u64, String> = farewell
             .map(|(id, (address, _))| (*id, address.clone()))
             .collect();
@@ -440,7 +462,7 @@ impl PlacementController {
 }
 
 /// Whether a group's leader has exactly the members that the placement names, and is not on the way anywhere.
-fn agrees(replica: &v1::ReplicaReport, placement: &Placement) -> bool {
+fn matches_placement(replica: &v1::ReplicaReport, placement: &Placement) -> bool {
     let members = replica.members.clone().map(from_row).unwrap_or_default();
     let voters: BTreeSet<u64> = members.voters.into_iter().collect();
     voters == placement.voters
@@ -460,11 +482,11 @@ pub enum ReplicaChange {
 
 /// A replica that a node has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Hosted {
+pub struct HostedReplica {
     /// Its Raft peer id.
     pub peer: u64,
     /// The version of the placement that it was made for: an order from before it knows nothing of it. Durable.
-    pub made_at: u64,
+    pub created_at_version: u64,
     /// It is on its way out.
     pub leaving: bool,
 }
@@ -474,7 +496,7 @@ pub struct Hosted {
 pub fn replica_change(
     own: u64,
     order: &GroupOrder,
-    hosted: Option<Hosted>,
+    hosted: Option<HostedReplica>,
     gone: &BTreeSet<u32>,
 ) -> Option<ReplicaChange> {
     let wanted = order.placement.peer_on(own);
@@ -484,7 +506,7 @@ pub fn replica_change(
         let known = |gone: &u32| group_of(*gone) == order.group && *gone >= replica;
         return (!gone.iter().any(known)).then_some(ReplicaChange::Create(peer));
     };
-    if hosted.leaving || order.placement.version < hosted.made_at {
+    if hosted.leaving || order.placement.version < hosted.created_at_version {
         return None;
     }
     let out = match wanted {

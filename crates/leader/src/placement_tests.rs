@@ -22,27 +22,27 @@ fn order(version: u64, voters: &[u64], settled: bool) -> GroupOrder {
     }
 }
 
-fn hosted(peer: u64, made_at: u64) -> Option<Hosted> {
-    Some(Hosted {
+fn hosted(peer: u64, made_at: u64) -> Option<HostedReplica> {
+    Some(HostedReplica {
         peer,
-        made_at,
+        created_at_version: made_at,
         leaving: false,
     })
 }
 
 #[test]
-fn a_new_leader_counts_silence_from_when_it_began_to_look() {
+fn silence_is_measured_from_controller_start() {
     let began = Instant::now();
     let mut controller = PlacementController::new(began);
     let later = |seconds| began + Duration::from_secs(seconds);
     assert_eq!(controller.silence(3, later(20)), None);
     assert_eq!(controller.silent_for(3, later(20)), Duration::from_secs(20));
-    controller.hear(3, Ok(Box::default()), later(21));
+    controller.record_report(3, Ok(Box::default()), later(21));
     assert_eq!(controller.silent_for(3, later(25)), Duration::from_secs(4));
 }
 
 #[test]
-fn a_replica_goes_when_the_members_are_settled_without_it_and_never_by_an_order_from_before_it() {
+fn replica_is_destroyed_only_by_a_newer_settled_order() {
     let (first, second) = (peer_id(4, 0), peer_id(4, 1));
     let others = [peer_id(1, 0), peer_id(2, 0), peer_id(3, 0)];
     let with = [peer_id(1, 0), peer_id(2, 0), first];
@@ -119,21 +119,21 @@ fn report(state: &ControlState, node: u64) -> Box<v1::SteerReport> {
     })
 }
 
-/// Listens to `speaking` for so long, and says what is moved where then: (group, nodes).
+/// Listens to `responsive` for so long, and says what is moved where then: (group, nodes).
 fn moves(
     controller: &mut PlacementController,
     state: &ControlState,
-    speaking: &[u64],
+    responsive: &[u64],
     since: Instant,
     seconds: u64,
 ) -> BTreeMap<u32, BTreeSet<u64>> {
     let mut commands = Vec::new();
     for half in 0..=2 * seconds {
         let now = since + Duration::from_millis(500 * half);
-        for node in speaking {
-            controller.hear(*node, Ok(report(state, *node)), now);
+        for node in responsive {
+            controller.record_report(*node, Ok(report(state, *node)), now);
         }
-        controller.look(state, now);
+        controller.update_settled(state, now);
         commands = controller.moves(state, &|_| false, now, 0);
     }
     let places = commands
@@ -147,7 +147,7 @@ fn moves(
 
 /// The emptiest node was down: every group waited for it, and a node that was to leave never could.
 #[test]
-fn a_silent_node_is_passed_over_and_the_others_take_what_a_leaving_one_holds() {
+fn unresponsive_node_is_skipped_when_draining_another() {
     let mut state = state();
     state.apply(&ControlCommand::RemoveNode { node: 5 });
     let since = Instant::now();
@@ -168,16 +168,16 @@ fn a_node_without_room_is_given_nothing() {
     let full = |controller: &mut PlacementController, at| {
         let mut report = report(&state, 6);
         report.full = true;
-        controller.hear(6, Ok(report), at);
+        controller.record_report(6, Ok(report), at);
     };
     full(&mut controller, since);
     for half in 0..8 {
         let now = since + Duration::from_millis(500 * half);
         for node in 1..=5 {
-            controller.hear(node, Ok(report(&state, node)), now);
+            controller.record_report(node, Ok(report(&state, node)), now);
         }
         full(&mut controller, now);
-        controller.look(&state, now);
+        controller.update_settled(&state, now);
         for (what, command) in controller.moves(&state, &|_| false, now, 0) {
             let ControlCommand::Place { voters, .. } = &command else {
                 continue;
@@ -189,7 +189,7 @@ fn a_node_without_room_is_given_nothing() {
 
 /// Four groups without a leader, or on their way to a dead node, kept all other repairs waiting.
 #[test]
-fn a_move_whose_target_died_turns_round_and_groups_without_a_leader_hold_up_nobody() {
+fn move_to_dead_target_is_reverted_without_blocking_others() {
     let mut state = state();
     let since = Instant::now();
     let mut controller = PlacementController::new(since);
@@ -219,9 +219,9 @@ fn a_move_whose_target_died_turns_round_and_groups_without_a_leader_hold_up_nobo
     for half in 0..=2 * 70 {
         let now = later + Duration::from_millis(500 * half);
         for node in 1..=5 {
-            controller.hear(node, Ok(report(&former, node)), now);
+            controller.record_report(node, Ok(report(&former, node)), now);
         }
-        controller.look(&state, now);
+        controller.update_settled(&state, now);
         for (_, command) in controller.moves(&state, &|_| false, now, 0) {
             if let ControlCommand::Place { group, voters, .. } = command {
                 assert!(!voters.contains(&6) || !under_way.contains(&group));

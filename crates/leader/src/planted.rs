@@ -86,7 +86,7 @@ pub enum Mutation {
 mod cell {
     use std::cell::Cell;
 
-    use queue::{Effect, Token};
+    use queue::{Effect, LeaseToken};
 
     use super::Mutation;
 
@@ -115,14 +115,14 @@ mod cell {
     }
 
     /// The token that a grant will probably have, with so many entries on their way.
-    pub(crate) fn guess(under_way: usize) -> Token {
-        Token(APPLIED.get() + under_way as u64)
+    pub(crate) fn guess(under_way: usize) -> LeaseToken {
+        LeaseToken(APPLIED.get() + under_way as u64)
     }
 }
 
 #[cfg(not(feature = "planted-bugs"))]
 mod cell {
-    use queue::{Effect, Token};
+    use queue::{Effect, LeaseToken};
 
     use super::Mutation;
 
@@ -132,8 +132,8 @@ mod cell {
 
     pub(crate) const fn follow(_effects: &[Effect]) {}
 
-    pub(crate) const fn guess(_under_way: usize) -> Token {
-        Token(0)
+    pub(crate) const fn guess(_under_way: usize) -> LeaseToken {
+        LeaseToken(0)
     }
 }
 

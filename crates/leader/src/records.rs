@@ -42,7 +42,7 @@ impl Leader {
         rows: &mut impl ShardRows,
     ) -> Option<Answer> {
         if !self.ready {
-            return Some(ask_again(""));
+            return Some(retry_response(""));
         }
         let (shard, in_force) = (self.shard, rows.shard().version_in_force());
         if in_force < RECORDS && !planted(Bug::RecordsEarly) {
@@ -93,12 +93,12 @@ pub(super) fn answer(shard: u32, effects: &[Effect]) -> Answer {
             );
             refusal(Outcome::Full, text)
         }
-        None => ask_again(""),
+        None => retry_response(""),
     }
 }
 
 /// Makes the client repeat its request, at `leader_address` unless that is empty.
-pub(super) fn ask_again(leader_address: &str) -> Answer {
+pub(super) fn retry_response(leader_address: &str) -> Answer {
     let leader_address = leader_address.to_owned();
     Answer::Records(v1::WriteRecordsResponse {
         not_leader: Some(v1::NotLeader { leader_address }),

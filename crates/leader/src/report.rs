@@ -1,7 +1,7 @@
 //! Reports: composed by the leader, written into the entry that takes note of them.
 //!
 //! A report quotes the header block of its message. A young message's body is in the cache; an older one's header is
-//! read from the log first, by another thread, and the decision goes on when it is there ([`Pending`]).
+//! read from the log first, by another thread, and the decision goes on when it is there ([`PendingHeaderRead`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use mail::code::report::EXPIRED;
-use mail::dsn::{Action, Report as Composer, ReportedRecipient};
+use mail::dsn::{Dsn as Composer, DsnAction, ReportedRecipient};
 use mail::{Digest, EnhancedCode, Ulid};
 use proto::v1::SettleOutcome;
 use queue::{
@@ -17,23 +17,23 @@ use queue::{
     Timestamp, Verdict,
 };
 use rand::RngExt;
-use resource::ReportDomain;
+use resource::DsnSenderDomain;
 
 use super::planted::{Mutation as Bug, planted};
 use super::{Leader, LeaderContext, ShardRows};
-use crate::{Piece, RequestId};
+use crate::{BodyPiece, RequestId};
 
 /// Octets of a header block that a report quotes at most.
 pub const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
 /// In a report's `meta`: before the id of the message that it is about.
-const ABOUT: &str = "about=";
+const ORIGINAL_ID_PREFIX: &str = "about=";
 
 /// The log says once what it costs to have no name.
-static SAID: AtomicBool = AtomicBool::new(false);
+static HOSTNAME_WARNING_LOGGED: AtomicBool = AtomicBool::new(false);
 
 /// A decision that waits for a header block.
-pub enum Pending {
+pub enum PendingHeaderRead {
     /// A settle that fails recipients.
     Settle(Box<SettleItem>, RequestId),
     /// A notice, or an expiry (`true`).
@@ -42,13 +42,13 @@ pub enum Pending {
     Report(Ulid, bool),
 }
 
-impl Pending {
+impl PendingHeaderRead {
     /// The group that it belongs to.
     pub fn group(&self, shards: u32) -> u32 {
         let message = match self {
-            Pending::Settle(item, _) => item.item.message,
-            Pending::Timer(item, _) => item.message,
-            Pending::Report(message, _) => *message,
+            PendingHeaderRead::Settle(item, _) => item.item.message,
+            PendingHeaderRead::Timer(item, _) => item.message,
+            PendingHeaderRead::Report(message, _) => *message,
         };
         mail::shard(message, shards) + 1
     }
@@ -56,7 +56,7 @@ impl Pending {
 
 /// A recipient that a sender hears of.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct DsnRecipient {
     pub(super) address: String,
     pub(super) result: Option<RecipientResult>,
     /// The address that the sender wrote to, with its type, as ORCPT said.
@@ -67,12 +67,12 @@ pub(super) struct Told {
     pub(super) owner: Option<Arc<Owner>>,
 }
 
-impl Told {
-    pub(super) fn of(recipient: &queue::Recipient, item: &queue::Item) -> Told {
+impl DsnRecipient {
+    pub(super) fn from_rows(recipient: &queue::Recipient, item: &queue::Item) -> DsnRecipient {
         let dsn = recipient.dsn.as_ref();
         let dsn = dsn.filter(|_| !planted(Bug::OrcptIgnored));
         let original = dsn.map_or("", |dsn| &dsn.original);
-        Told {
+        DsnRecipient {
             address: recipient.address.to_string(),
             result: recipient.result.clone(),
             original: mail::notify::from_xtext(original),
@@ -93,7 +93,7 @@ impl Told {
 /// Whether reports of its failure bring the whole message back: its sender wants that, and it is no longer than a header block may be.
 fn returns_whole(message: &Message) -> bool {
     let returned = message.dsn.as_ref().and_then(|dsn| dsn.returned);
-    returned == Some(mail::Returned::Whole)
+    returned == Some(mail::ReturnContent::Whole)
         && message.size <= HEADER_BYTES_MAX
         && !planted(Bug::RetIgnored)
 }
@@ -115,14 +115,14 @@ impl Leader {
     /// Goes on with `pending` at once when the body is in the cache, else asks for its header block.
     pub(super) fn with_header(
         &mut self,
-        pending: Pending,
+        pending: PendingHeaderRead,
         message: &Message,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let id = match &pending {
-            Pending::Settle(item, _) => item.item.message,
-            Pending::Timer(item, _) => item.message,
-            Pending::Report(message, _) => *message,
+            PendingHeaderRead::Settle(item, _) => item.item.message,
+            PendingHeaderRead::Timer(item, _) => item.message,
+            PendingHeaderRead::Report(message, _) => *message,
         };
         let wanted = match returns_whole(message) {
             true => message.size,
@@ -133,7 +133,7 @@ impl Leader {
             return self.header_read(pending, &header, cx);
         }
         let mut left = wanted;
-        let mut pieces: Vec<Piece> = Vec::new();
+        let mut pieces: Vec<BodyPiece> = Vec::new();
         for mut piece in super::lease::pieces(cx.rows, &message.body) {
             if left == 0 {
                 break;
@@ -149,19 +149,23 @@ impl Leader {
     /// of this node may have asked for it; this one decides nothing before its rows are whole.
     pub fn header_read(
         &mut self,
-        pending: Pending,
+        pending: PendingHeaderRead,
         header: &Bytes,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         match pending {
-            Pending::Settle(_, request) if !self.ready => {
+            PendingHeaderRead::Settle(_, request) if !self.ready => {
                 cx.out.answer_settle(request, SettleOutcome::Busy);
             }
             // The next scan of timers finds it again.
-            Pending::Timer(..) | Pending::Report(..) if !self.ready => {}
-            Pending::Settle(item, request) => self.settle_with_header(*item, request, header, cx),
-            Pending::Timer(item, expire) => self.timer_with_header(item, expire, header, cx),
-            Pending::Report(message, delayed) => {
+            PendingHeaderRead::Timer(..) | PendingHeaderRead::Report(..) if !self.ready => {}
+            PendingHeaderRead::Settle(item, request) => {
+                self.settle_with_header(*item, request, header, cx)
+            }
+            PendingHeaderRead::Timer(item, expire) => {
+                self.timer_with_header(item, expire, header, cx)
+            }
+            PendingHeaderRead::Report(message, delayed) => {
                 self.report_with_header(message, delayed, header, cx);
             }
         }
@@ -172,7 +176,7 @@ impl Leader {
         &mut self,
         about: Ulid,
         message: &Message,
-        recipients: &[Told],
+        recipients: &[DsnRecipient],
         reason: Reason,
         header: &Bytes,
         now: Instant,
@@ -197,8 +201,8 @@ impl Leader {
             false => sender,
         };
         let told = self.policy.reports.clone();
-        let from = told.reports.of(tenant, &near, admitted);
-        say_stand_in(from);
+        let from = told.reports.choose(tenant, &near, admitted);
+        warn_if_fallback_domain(from);
         let (time, offset) = (self.time(now), self.clock_offset());
         let wall_ms = offset.to_wall(time);
         let random = self.rng.random::<u128>();
@@ -228,9 +232,9 @@ impl Leader {
         let envid = mail::notify::from_xtext(envid);
         let composed = Composer {
             action: match reason {
-                Reason::Failed | Reason::Expired => Action::Failed,
-                Reason::Delayed => Action::Delayed,
-                Reason::Relayed => Action::Relayed,
+                Reason::Failed | Reason::Expired => DsnAction::Failed,
+                Reason::Delayed => DsnAction::Delayed,
+                Reason::Relayed => DsnAction::Relayed,
             },
             reporting_mta: from.domain,
             id: &id_text,
@@ -259,7 +263,7 @@ impl Leader {
                 dsn: Vec::new(),
             }],
             size: body.len() as u64,
-            digest: Digest::of(&body),
+            digest: Digest::compute(&body),
             head: None,
             header_size: composed.header_size as u32,
             // What is not ASCII in it is the address that it goes to.
@@ -268,7 +272,7 @@ impl Leader {
             chunks: 0,
             origin: Arc::new(Origin {
                 message_id: composed.message_id,
-                meta: format!("{ABOUT}{queue_id}"),
+                meta: format!("{ORIGINAL_ID_PREFIX}{queue_id}"),
                 ..Origin::default()
             }),
             trace_context: message.trace_context.clone(),
@@ -293,8 +297,8 @@ fn domain_of(address: &str) -> &str {
     address.rsplit_once('@').map_or("", |(_, domain)| domain)
 }
 
-fn say_stand_in(from: ReportDomain<'_>) {
-    if from.is_stand_in && !SAID.swap(true, Ordering::Relaxed) {
+fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
+    if from.is_fallback && !HOSTNAME_WARNING_LOGGED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             domain = from.domain,
             "this relay has no name that other servers know, so delivery reports come from a domain of the tenant whose mail they are \
@@ -304,8 +308,12 @@ fn say_stand_in(from: ReportDomain<'_>) {
 }
 
 /// Logs a report that cannot be delivered: the sender of the mail is not told what became of it. `last`: what the next hop said now.
-pub(super) fn lost(report: ItemId, message: &Message, last: Option<&RecipientResult>) {
-    let about = message.origin.meta.strip_prefix(ABOUT);
+pub(super) fn log_undeliverable_dsn(
+    report: ItemId,
+    message: &Message,
+    last: Option<&RecipientResult>,
+) {
+    let about = message.origin.meta.strip_prefix(ORIGINAL_ID_PREFIX);
     metrics::counter!("postroad_reports_undelivered_total").increment(1);
     tracing::warn!(
         report = %report.message,
@@ -319,7 +327,7 @@ pub(super) fn lost(report: ItemId, message: &Message, last: Option<&RecipientRes
 
 impl Reason {
     /// The `kind` that the report is counted under. A failure is an expiry when none of its recipients was refused permanently.
-    fn label(self, recipients: &[Told]) -> &'static str {
+    fn label(self, recipients: &[DsnRecipient]) -> &'static str {
         let mut results = recipients.iter().filter_map(|told| told.result.as_ref());
         let refused = results.any(|result| result.verdict == Verdict::Failed);
         match self {
@@ -332,25 +340,25 @@ impl Reason {
 }
 
 fn reported(
-    told: &Told,
+    recipient: &DsnRecipient,
     reason: Reason,
     will_retry_until_millis: Option<u64>,
 ) -> ReportedRecipient<'_> {
-    let result = told.result.as_ref();
+    let result = recipient.result.as_ref();
     // Who read "5.1.1" for a 450 that was repeated until the time was over would strike out a good address: only what was refused
     // for good is of class 5 (RFC 3463 section 2).
     let refused = result.is_some_and(|r| r.verdict == Verdict::Failed);
-    let said = result
+    let enhanced_code = result
         .filter(|_| reason != Reason::Expired)
         .and_then(|r| EnhancedCode::parse(&r.enhanced));
-    let status = match said {
-        Some(said) => EnhancedCode {
+    let status = match enhanced_code {
+        Some(enhanced_code) => EnhancedCode {
             class: match reason {
                 Reason::Relayed => 2,
                 _ if refused => 5,
                 _ => 4,
             },
-            ..said
+            ..enhanced_code
         },
         None if reason == Reason::Relayed => EnhancedCode::new(2, 0, 0),
         None if refused => EnhancedCode::new(5, 0, 0),
@@ -363,8 +371,8 @@ fn reported(
         Reason::Relayed => "The next server took it.",
     };
     ReportedRecipient {
-        address: &told.address,
-        original: &told.original,
+        address: &recipient.address,
+        original: &recipient.original,
         status,
         reply: result.filter(|r| r.code > 0).map(|r| (r.code, &*r.text)),
         reason: result
@@ -375,7 +383,7 @@ fn reported(
             .filter(|r| !r.never_reached || r.code > 0)
             .map(|r| &*r.remote_host)
             .filter(|h| !h.is_empty()),
-        last_attempt_millis: told.attempt.map(|at| at.0),
+        last_attempt_millis: recipient.attempt.map(|at| at.0),
         will_retry_until_millis,
     }
 }
@@ -406,8 +414,8 @@ mod tests {
         }
     }
 
-    fn told(result: Option<RecipientResult>, attempt: Option<Timestamp>) -> Told {
-        Told {
+    fn told(result: Option<RecipientResult>, attempt: Option<Timestamp>) -> DsnRecipient {
+        DsnRecipient {
             address: "a@b.example".into(),
             result,
             original: String::new(),
@@ -444,7 +452,7 @@ mod tests {
 
     /// A 450 that was repeated until the time was over was told as 5.1.1, and good addresses were struck out for it.
     #[test]
-    fn only_what_was_refused_for_good_is_of_class_five() {
+    fn only_permanent_rejections_get_class_five() {
         let status = |verdict, enhanced: &str, reason| {
             let result = RecipientResult {
                 verdict,

@@ -5,7 +5,7 @@ use proto::v1;
 use proto::v1::append_request::What;
 use queue::MessageFacts;
 use queue::control::Placement;
-use replica::node::Refusal;
+use replica::node::ProposalRejection;
 use replica::wire::log::{chunk_from_append, facts_from_append};
 
 /// A ticket names a proposal until its fate is known. Unique within a process.
@@ -19,7 +19,7 @@ pub type StreamId = u64;
 
 /// Why a proposal did not become an entry that this node knows of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Failure {
+pub enum ProposalFailure {
     /// This node does not lead the group; nothing was written.
     NotLeader,
     /// No room for more at the moment; nothing was written.
@@ -28,22 +28,22 @@ pub enum Failure {
     Unknown,
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Failure {
+impl From<ProposalRejection> for ProposalFailure {
+    fn from(refusal: ProposalRejection) -> ProposalFailure {
         match refusal {
-            Refusal::NotLeader { .. } => Failure::NotLeader,
-            Refusal::Busy => Failure::Busy,
+            ProposalRejection::NotLeader { .. } => ProposalFailure::NotLeader,
+            ProposalRejection::Busy => ProposalFailure::Busy,
         }
     }
 }
 
-impl Failure {
+impl ProposalFailure {
     /// The answer to an append whose proposal failed in this way.
     pub fn append_outcome(self) -> v1::AppendOutcome {
         match self {
-            Failure::NotLeader => v1::AppendOutcome::NotLeader,
-            Failure::Busy => v1::AppendOutcome::Busy,
-            Failure::Unknown => v1::AppendOutcome::Unknown,
+            ProposalFailure::NotLeader => v1::AppendOutcome::NotLeader,
+            ProposalFailure::Busy => v1::AppendOutcome::Busy,
+            ProposalFailure::Unknown => v1::AppendOutcome::Unknown,
         }
     }
 }
@@ -107,16 +107,16 @@ pub struct HandoutId {
     /// How often a lease session of the shard was bound to the stream before it.
     pub attachment: u64,
     /// Why it is handed out.
-    pub occasion: Occasion,
+    pub occasion: HandoutReason,
     /// Its body could not be read a moment ago, and was looked up again.
-    pub again: bool,
+    pub is_retry: bool,
     /// Octets of credit that it takes of the stream.
     pub bytes: u64,
 }
 
 /// Why an item is handed out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Occasion {
+pub enum HandoutReason {
     /// Its grant was applied.
     Granted,
     /// Its node reattached and did not list it: a handout may have been on its way.
@@ -133,7 +133,7 @@ pub enum Outgoing {
         /// The handout, its body empty.
         event: Box<v1::LeaseEvent>,
         /// Where the body lies.
-        pieces: Vec<Piece>,
+        pieces: Vec<BodyPiece>,
         /// Which handout.
         id: HandoutId,
     },
@@ -141,13 +141,13 @@ pub enum Outgoing {
 
 /// A handout that never went out: its body could not be read, or was not the body that the edge sent.
 #[derive(Debug)]
-pub struct Unreadable {
+pub struct UnreadableBody {
     /// Which shard.
     pub shard: u32,
     /// Which item.
     pub item: queue::ItemId,
     /// The grant that it was handed out by.
-    pub token: queue::Token,
+    pub token: queue::LeaseToken,
     /// Its lease session.
     pub session: queue::LeaseSessionId,
     /// Which handout.
@@ -158,7 +158,7 @@ pub struct Unreadable {
 
 /// A part of a body: a piece of an entry's data.
 #[derive(Clone, Copy, Debug)]
-pub struct Piece {
+pub struct BodyPiece {
     /// Raft index of the entry.
     pub index: u64,
     /// Where the log has it.
@@ -186,7 +186,7 @@ pub struct GroupOrder {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReportSettings {
     /// The domains that delivery reports come from.
-    pub reports: resource::ReportDomains,
+    pub reports: resource::DsnSenderDomains,
     /// How much of people's addresses the log shows.
     pub log_addresses: mail::AddressDetail,
 }

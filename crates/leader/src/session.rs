@@ -7,25 +7,27 @@ use bytes::Bytes;
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Request;
-use queue::{Command, Effect, GrantBatch, ItemId, LeaseSessionId, OpenSession, Timestamp, Token};
+use queue::{
+    Command, Effect, GrantBatch, ItemId, LeaseSessionId, LeaseToken, OpenSession, Timestamp,
+};
 use rand::RngExt;
 
 use super::lease::{DEADLINE, item_id, item_ref};
 use super::planted::{Mutation as Bug, planted};
 use super::waiter::Waiter;
 use super::{Leader, LeaderContext, Liveness, ShardRows, Streams};
-use crate::{Occasion, StreamId};
+use crate::{HandoutReason, StreamId};
 
 /// A lease session ends this long after its last applied keepalive, or after the leader began (an answered
 /// keepalive was committed, so a later leader knows of it; the node itself stops at 20 s).
 pub const SESSION_TTL: Duration = Duration::from_secs(30);
 
 /// In-flight rows that one scan looks at.
-const SLOW_SCANNED: usize = 1_000;
+const INFLIGHT_SCAN_ROWS: usize = 1_000;
 
 /// Items that one OpenSession names at most: twice what a delivery node holds over all shards, and in the log some
 /// 120 KiB of the 256 that a context may have.
-pub(super) const HOLDING_MAX: usize = 4_000;
+pub(super) const LISTED_ITEMS_MAX: usize = 4_000;
 
 /// Items whose deadlines one entry moves at most, for the same reason.
 const EXTENDS_PER_ENTRY_MAX: usize = 4_000;
@@ -67,9 +69,9 @@ impl Leader {
             return cx.out.event(id, self.shard, not_leader);
         }
         let in_force = cx.rows.shard().version_in_force();
-        let is_old = stream.knows < in_force && !planted(Bug::OldNodeServed);
+        let is_old = stream.supported_version < in_force && !planted(Bug::OldNodeServed);
         if in_force >= queue::version::ALLOWED_BY_CONTROL && is_old {
-            tracing::warn!(node = %stream.node, shard = self.shard, knows = stream.knows, in_force,
+            tracing::warn!(node = %stream.node, shard = self.shard, knows = stream.supported_version, in_force,
                 "a delivery node gets no mail: its program does not know the stored format that is in force; upgrade it");
             let refused = v1::SessionNotOpened {
                 sequence: open.sequence,
@@ -77,12 +79,12 @@ impl Leader {
             };
             return cx.out.event(id, self.shard, What::NotOpened(refused));
         }
-        if open.holding.len() > HOLDING_MAX {
-            tracing::error!(node = %stream.node, shard = self.shard, items = open.holding.len(), HOLDING_MAX,
+        if open.holding.len() > LISTED_ITEMS_MAX {
+            tracing::error!(node = %stream.node, shard = self.shard, items = open.holding.len(), HOLDING_MAX = LISTED_ITEMS_MAX,
                 "a delivery node lists too many items for its new lease session; the excess counts as lost");
         }
         let ids = |past_dot: bool| {
-            let held = open.holding.iter().take(HOLDING_MAX);
+            let held = open.holding.iter().take(LISTED_ITEMS_MAX);
             held.filter(|h| h.past_dot == past_dot)
                 .filter_map(|h| item_id(h.item.as_ref()?))
                 .collect()
@@ -110,7 +112,7 @@ impl Leader {
     pub(super) fn lost_retry(&mut self, now: Instant) -> Timestamp {
         let jitter = self.rng.random_range(0.0..=1.0);
         let time = self.time(now);
-        self.policy.retry.lost(time, jitter)
+        self.policy.retry.lost_attempt_retry_at(time, jitter)
     }
 
     /// The entry of an OpenSession was applied: its node hears which lease session it has, or that a later request of
@@ -168,7 +170,7 @@ impl Leader {
     ) {
         streams.attach(id, self.shard, session);
         let time = self.time(now);
-        self.availability.are_there(time);
+        self.availability.record_available(time);
         let Some(stream) = streams.get(id) else {
             return;
         };
@@ -209,10 +211,10 @@ impl Leader {
             return cx.out.event(id, self.shard, ended(session, reason));
         }
         self.attach(id, session, cx.streams, cx.now);
-        let listed: BTreeMap<ItemId, Token> = request
+        let listed: BTreeMap<ItemId, LeaseToken> = request
             .holding
             .iter()
-            .filter_map(|h| Some((item_id(h.item.as_ref()?)?, Token(h.token))))
+            .filter_map(|h| Some((item_id(h.item.as_ref()?)?, LeaseToken(h.token))))
             .collect();
         let granted = self.hand_out_unlisted(session, &listed, cx);
         for item in listed.keys().filter(|item| !granted.contains(item)) {
@@ -228,7 +230,7 @@ impl Leader {
     fn hand_out_unlisted(
         &mut self,
         session: LeaseSessionId,
-        listed: &BTreeMap<ItemId, Token>,
+        listed: &BTreeMap<ItemId, LeaseToken>,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) -> BTreeSet<ItemId> {
         let mut granted = BTreeSet::new();
@@ -238,8 +240,8 @@ impl Leader {
         };
         let mut from = (session, first);
         loop {
-            let page = cx.rows.inflight().range(Some(&from), SLOW_SCANNED);
-            let full = page.len() == SLOW_SCANNED;
+            let page = cx.rows.inflight().range(Some(&from), INFLIGHT_SCAN_ROWS);
+            let full = page.len() == INFLIGHT_SCAN_ROWS;
             let mut others = false;
             for ((of, item), row) in page {
                 if of != session {
@@ -255,7 +257,7 @@ impl Leader {
                     && !self.taken_back.contains(&(item, row.token));
                 if wanted && !planted(Bug::ReattachSilent) {
                     let grant = (row.token, row.deadline);
-                    self.hand_out(item, session, grant, (Occasion::Unlisted, false), cx);
+                    self.hand_out(item, session, grant, (HandoutReason::Unlisted, false), cx);
                 }
             }
             if !full || others {
@@ -279,12 +281,12 @@ impl Leader {
             return cx.out.event(id, self.shard, expired);
         }
         if planted(Bug::KeptAliveEarly) {
-            let kept = self.told_alive(session, keepalive.sequence);
+            let kept = self.keepalive_response(session, keepalive.sequence);
             cx.out.event(id, self.shard, kept);
         }
         // The latest of a window answers for those before it.
         self.keepalives.insert(session, keepalive.sequence);
-        self.gather(cx.now);
+        self.open_window(cx.now);
     }
 
     pub(super) fn kept_alive<R>(
@@ -298,13 +300,13 @@ impl Leader {
                 .iter()
                 .any(|e| matches!(e, Effect::KeptAlive { session: s } if s == session));
             if applied {
-                let kept = self.told_alive(*session, *sequence);
+                let kept = self.keepalive_response(*session, *sequence);
                 cx.streams.send(self.shard, *session, kept, cx.out);
             }
         }
     }
 
-    fn told_alive(&self, session: LeaseSessionId, sequence: u64) -> What {
+    fn keepalive_response(&self, session: LeaseSessionId, sequence: u64) -> What {
         What::KeptAlive(v1::KeptAlive {
             session: session.0,
             sequence,
@@ -333,7 +335,7 @@ impl Leader {
                 session: LeaseSessionId(extend.session),
                 items,
             });
-            self.gather(now);
+            self.open_window(now);
         }
     }
 
@@ -342,7 +344,8 @@ impl Leader {
         let now = cx.now;
         let short = u32::from(planted(Bug::SessionsShort)) * 2;
         let ttl = SESSION_TTL / (1 + short);
-        let silent = |l: &Liveness| !l.ending && now.saturating_duration_since(l.heard) > ttl;
+        let silent =
+            |l: &Liveness| !l.ending && now.saturating_duration_since(l.last_keepalive) > ttl;
         let silent: Vec<_> = self
             .sessions
             .iter()
@@ -361,43 +364,43 @@ impl Leader {
     }
 
     /// A passed deadline frees nothing (slow SMTP that lives must not be doubled); it asks.
-    pub(super) fn ask_the_slow(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    pub(super) fn probe_overdue_leases(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let (time, now) = (self.time(cx.now), cx.now);
         let page = cx
             .rows
             .inflight()
-            .range(self.slow_cursor.as_ref(), SLOW_SCANNED);
+            .range(self.slow_cursor.as_ref(), INFLIGHT_SCAN_ROWS);
         let last = page.last().map(|(key, _)| *key);
-        self.slow_cursor = if page.len() == SLOW_SCANNED {
+        self.slow_cursor = if page.len() == INFLIGHT_SCAN_ROWS {
             last
         } else {
             None
         };
         for ((session, item), row) in page {
-            let asked = self.asked.get(&item);
-            if row.deadline > time || asked.is_some_and(|at| now < *at + DEADLINE / 10) {
+            let probed_at = self.probed_at.get(&item);
+            if row.deadline > time || probed_at.is_some_and(|at| now < *at + DEADLINE / 10) {
                 continue;
             }
-            self.asked.insert(item, now);
+            self.probed_at.insert(item, now);
             tracing::warn!(message = %item.message, number = item.number, "an attempt has passed its deadline; asking its node");
             metrics::counter!("postroad_deadlines_passed_total").increment(1);
-            self.ask(item, row.token, session, cx);
+            self.probe_lease(item, row.token, session, cx);
         }
     }
 
     /// Does the node of a lease session work on an item? If not, it hands the grant back.
-    pub(super) fn ask<R>(
+    pub(super) fn probe_lease<R>(
         &self,
         item: ItemId,
-        token: Token,
+        token: LeaseToken,
         session: LeaseSessionId,
         cx: &mut LeaderContext<'_, R>,
     ) {
-        let ask = What::StillWorking(v1::StillWorking {
+        let probe = What::StillWorking(v1::StillWorking {
             item: Some(item_ref(item)),
             token: token.0,
         });
-        cx.streams.send(self.shard, session, ask, cx.out);
+        cx.streams.send(self.shard, session, probe, cx.out);
     }
 }
 

@@ -5,16 +5,17 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use proto::v1::SettleOutcome;
-use queue::retry::{self, History, Next};
+use queue::retry::{self, AttemptHistory, RetryDecision};
 use queue::{
-    Command, Effect, Message, RecipientId, RecipientResult, SettleItem, State, Timestamp, Verdict,
+    Command, Effect, ItemState, Message, RecipientId, RecipientResult, SettleItem, Timestamp,
+    Verdict,
 };
 use rand::RngExt;
 
 use super::planted::{Mutation as Bug, planted};
-use super::report::{Reason, Told};
+use super::report::{DsnRecipient, Reason};
 use super::waiter::Waiter;
-use super::{Leader, LeaderContext, Out, Pending, ShardRows};
+use super::{Leader, LeaderContext, LeaderOutput, PendingHeaderRead, ShardRows};
 use crate::RequestId;
 
 /// Items that one entry settles at most.
@@ -40,7 +41,7 @@ impl Leader {
         }
         // Only the log can tell: this leader's entries come to nothing, and the node asks the next one.
         if self.is_behind(item.token.0) {
-            return self.gather_settle(item, Bytes::new(), request, cx.now);
+            return self.batch_settle(item, Bytes::new(), request, cx.now);
         }
         let Some(row) = cx.rows.items().get(&item.item) else {
             return cx
@@ -53,34 +54,40 @@ impl Leader {
             return cx.out.answer_settle(request, SettleOutcome::Fenced);
         }
         if item.release {
-            return self.gather_settle(item, Bytes::new(), request, cx.now);
+            return self.batch_settle(item, Bytes::new(), request, cx.now);
         }
         let Some(message) = cx.rows.messages().get(&item.item.message) else {
             return cx
                 .out
                 .answer_settle(request, SettleOutcome::AlreadyTerminal);
         };
-        self.decide_rest(&mut item, &row, &message, cx.now);
+        self.decide_retry(&mut item, &row, &message, cx.now);
         if item.give_up && super::lease::is_granted(&row.state, item.token) {
             self.log_given_up(item.item, &row, &message, &item.results, cx);
         }
         if message.is_report && self.fails(&item, &row.state) {
-            super::report::lost(item.item, &message, item.results.first());
+            super::report::log_undeliverable_dsn(item.item, &message, item.results.first());
         }
-        let heard = !message.is_report && !message.return_path.is_empty();
-        let wanted = heard && !Leader::gathers(cx.rows) && self.fails(&item, &row.state);
-        if !self.is_awaited(&item, &row, cx) {
-            return self.hold_settle(item, Bytes::new(), request, cx.now + super::SETTLE_WAIT);
+        let can_receive_dsn = !message.is_report && !message.return_path.is_empty();
+        let wanted =
+            can_receive_dsn && !Leader::batches_dsns(cx.rows) && self.fails(&item, &row.state);
+        if !self.is_urgent(&item, &row, cx) {
+            return self.batch_settle_until(
+                item,
+                Bytes::new(),
+                request,
+                cx.now + super::SETTLE_WAIT,
+            );
         }
         if !wanted {
-            return self.gather_settle(item, Bytes::new(), request, cx.now);
+            return self.batch_settle(item, Bytes::new(), request, cx.now);
         }
-        let pending = Pending::Settle(Box::new(item), request);
+        let pending = PendingHeaderRead::Settle(Box::new(item), request);
         self.with_header(pending, &message, cx);
     }
 
     /// Whether anything waits for a settle: a retry, a report, a later grant that it revokes, or mail that needs the item's place in a window or its credit.
-    fn is_awaited<R>(
+    fn is_urgent<R>(
         &self,
         item: &SettleItem,
         row: &queue::Item,
@@ -93,7 +100,7 @@ impl Leader {
     }
 
     /// When the recipients that are left are due again, or that they are given up.
-    fn decide_rest(
+    fn decide_retry(
         &mut self,
         item: &mut SettleItem,
         row: &queue::Item,
@@ -112,7 +119,7 @@ impl Leader {
             return;
         }
         let reached = item.results.iter().any(|r| !r.never_reached);
-        let history = History {
+        let history = AttemptHistory {
             attempts: row.attempts + u32::from(reached),
             unreached: if reached { 0 } else { row.unreached + 1 },
             ambiguous: item.results.iter().any(|r| r.ambiguous),
@@ -120,7 +127,7 @@ impl Leader {
         let time = self.time(now);
         // A host that answers means what it says.
         let answered = item.results.iter().any(|r| r.code > 0);
-        if !reached && !answered && self.hurried.remove(&item.item) {
+        if !reached && !answered && self.retry_requested.remove(&item.item) {
             item.retry = Some(time);
             return;
         }
@@ -134,11 +141,11 @@ impl Leader {
             None => retry::next(policy, history, time, message.expires, jitter),
         };
         match next {
-            Next::Retry(at) if at <= message.expires || self.postpone(item, row, at) => {
+            RetryDecision::Retry(at) if at <= message.expires || self.postpone(item, row, at) => {
                 item.retry = Some(at);
             }
             // It was tried, and no room is left to remember when it may be tried again.
-            Next::Retry(_) | Next::GiveUp => item.give_up = true,
+            RetryDecision::Retry(_) | RetryDecision::GiveUp => item.give_up = true,
         }
     }
 
@@ -149,7 +156,7 @@ impl Leader {
     }
 
     /// Whether this settle will turn a recipient to failed.
-    fn fails(&self, item: &SettleItem, state: &State) -> bool {
+    fn fails(&self, item: &SettleItem, state: &ItemState) -> bool {
         let current = super::lease::is_granted(state, item.token);
         current && (item.give_up || item.results.iter().any(|r| r.verdict == Verdict::Failed))
     }
@@ -186,14 +193,20 @@ impl Leader {
             item.reports = vec![report];
             data = body;
         }
-        self.gather_settle(item, data, request, now);
+        self.batch_settle(item, data, request, now);
     }
 
-    fn gather_settle(&mut self, item: SettleItem, report: Bytes, request: RequestId, now: Instant) {
-        self.hold_settle(item, report, request, now + super::WINDOW);
+    fn batch_settle(&mut self, item: SettleItem, report: Bytes, request: RequestId, now: Instant) {
+        self.batch_settle_until(item, report, request, now + super::BATCH_WINDOW);
     }
 
-    fn hold_settle(&mut self, item: SettleItem, report: Bytes, request: RequestId, until: Instant) {
+    fn batch_settle_until(
+        &mut self,
+        item: SettleItem,
+        report: Bytes,
+        request: RequestId,
+        until: Instant,
+    ) {
         self.settles.push((item, request));
         self.settle_data.push(report);
         self.settles_due = Some(self.settles_due.map_or(until, |due| due.min(until)));
@@ -201,7 +214,7 @@ impl Leader {
 
     /// The gathered settles become entries when one of them is due, or when a window of keepalives ends.
     pub(super) fn run_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
-        let window_ends = self.window_since.map(|since| since + super::WINDOW);
+        let window_ends = self.window_since.map(|since| since + super::BATCH_WINDOW);
         let due = [self.settles_due, window_ends]
             .into_iter()
             .flatten()
@@ -215,7 +228,7 @@ impl Leader {
     /// The gathered settles become entries at once.
     pub(super) fn flush_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         self.settles_due = None;
-        let mut batch = Batch::default();
+        let mut batch = SettleBatch::default();
         let gathered = std::mem::take(&mut self.settles)
             .into_iter()
             .zip(std::mem::take(&mut self.settle_data));
@@ -230,7 +243,7 @@ impl Leader {
         }
     }
 
-    fn propose_settles<R>(&mut self, mut batch: Batch, cx: &mut LeaderContext<'_, R>) {
+    fn propose_settles<R>(&mut self, mut batch: SettleBatch, cx: &mut LeaderContext<'_, R>) {
         if planted(Bug::SettledEarly) {
             let requests = std::mem::take(&mut batch.requests).into_iter();
             requests.for_each(|id| cx.out.answer_settle(id, SettleOutcome::Applied));
@@ -243,7 +256,7 @@ impl Leader {
 
 /// The settles of one entry.
 #[derive(Default)]
-struct Batch {
+struct SettleBatch {
     items: Vec<SettleItem>,
     requests: Vec<RequestId>,
     /// Reports, one after another.
@@ -252,7 +265,7 @@ struct Batch {
     results: usize,
 }
 
-impl Batch {
+impl SettleBatch {
     fn push(&mut self, mut item: SettleItem, request: RequestId, report: &Bytes) {
         for r in &mut item.reports {
             r.offset += self.data.len() as u64;
@@ -281,7 +294,7 @@ fn failures(
     row: &queue::Item,
     rows: &mut impl ShardRows,
     now: Timestamp,
-) -> Vec<Told> {
+) -> Vec<DsnRecipient> {
     let from = RecipientId {
         item: item.item,
         number: 0,
@@ -303,11 +316,11 @@ fn failures(
             Some(Verdict::Delivered) => {}
             verdict if verdict == Some(Verdict::Failed) || item.give_up => {
                 let last = result.or(recipient.result.as_ref()).cloned();
-                failed.push(Told {
+                failed.push(DsnRecipient {
                     // A failure is told as it happens.
                     attempt: last.as_ref().map(|_| now),
                     result: last,
-                    ..Told::of(&recipient, row)
+                    ..DsnRecipient::from_rows(&recipient, row)
                 });
             }
             _ => {}
@@ -317,7 +330,7 @@ fn failures(
 }
 
 /// The answers of an applied Settle entry, in the order of its items.
-pub(super) fn answer(requests: Vec<RequestId>, effects: &[Effect], out: &mut Out) {
+pub(super) fn answer(requests: Vec<RequestId>, effects: &[Effect], out: &mut LeaderOutput) {
     let outcomes = effects.iter().filter_map(|e| match e {
         Effect::Settled { outcome, .. } => Some(match outcome {
             queue::SettleOutcome::Applied => SettleOutcome::Applied,

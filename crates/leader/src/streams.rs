@@ -11,7 +11,7 @@ use proto::v1;
 use proto::v1::lease_event::What;
 use queue::{ItemId, LeaseSessionId};
 
-use super::Out;
+use super::LeaderOutput;
 use crate::StreamId;
 
 /// One Lease stream.
@@ -27,7 +27,7 @@ pub struct LeaseStream {
     /// Items that may still be handed out.
     pub credit_items: u64,
     /// The newest version of the state machine that the node's program knows.
-    pub knows: u32,
+    pub supported_version: u32,
     /// Octets that may still be handed out; a last item may overdraw it.
     pub credit_bytes: i64,
     /// Classes that it takes; empty: all.
@@ -68,7 +68,7 @@ impl Streams {
             incarnation: hello.incarnation.as_ref().try_into().unwrap_or_default(),
             boot_id: hello.boot_id.as_str().into(),
             credit_items: 0,
-            knows: proto::client::state_machine(hello.state_machine),
+            supported_version: proto::client::state_machine(hello.state_machine),
             credit_bytes: 0,
             classes: Vec::new(),
             sessions: BTreeMap::new(),
@@ -115,7 +115,7 @@ impl Streams {
     }
 
     /// The stream of a lease session, when it has one.
-    pub fn of(&mut self, shard: u32, session: LeaseSessionId) -> Option<&mut LeaseStream> {
+    pub fn for_session(&mut self, shard: u32, session: LeaseSessionId) -> Option<&mut LeaseStream> {
         let id = self.attached.get(&(shard, session))?;
         self.streams.get_mut(id)
     }
@@ -166,7 +166,7 @@ impl Streams {
     }
 
     /// Gives back the credit of a grant that was not made.
-    pub fn give_back(&mut self, id: StreamId, bytes: u64) {
+    pub fn refund(&mut self, id: StreamId, bytes: u64) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.credit_items += 1;
             stream.credit_bytes = stream.credit_bytes.saturating_add(bytes as i64);
@@ -184,14 +184,26 @@ impl Streams {
     }
 
     /// Sends an event on the stream of a lease session.
-    pub fn send(&mut self, shard: u32, session: LeaseSessionId, what: What, out: &mut Out) {
+    pub fn send(
+        &mut self,
+        shard: u32,
+        session: LeaseSessionId,
+        what: What,
+        out: &mut LeaderOutput,
+    ) {
         if let Some(id) = self.attached.get(&(shard, session)) {
             out.event(*id, shard, what);
         }
     }
 
     /// Another node delivered it.
-    pub fn revoke(&mut self, shard: u32, session: LeaseSessionId, item: ItemId, out: &mut Out) {
+    pub fn revoke(
+        &mut self,
+        shard: u32,
+        session: LeaseSessionId,
+        item: ItemId,
+        out: &mut LeaderOutput,
+    ) {
         let revoke = What::Revoke(super::lease::item_ref(item));
         self.send(shard, session, revoke, out);
     }
@@ -202,7 +214,7 @@ impl Streams {
         shard: u32,
         session: LeaseSessionId,
         reason: &str,
-        out: &mut Out,
+        out: &mut LeaderOutput,
     ) {
         let ended = v1::SessionEnded {
             session: session.0,
@@ -217,7 +229,7 @@ impl Streams {
     }
 
     /// This node leads, or no longer leads, a shard: what was attached there attaches again.
-    pub fn leader_changed(&mut self, shard: u32, out: &mut Out) {
+    pub fn leader_changed(&mut self, shard: u32, out: &mut LeaderOutput) {
         for session in self.sessions_of(shard) {
             let not_leader = v1::NotLeader {
                 leader_address: String::new(),
@@ -237,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credit_has_an_upper_bound_whatever_a_node_says() {
+    fn credit_is_capped() {
         let mut streams = Streams::default();
         streams.connected(1, &v1::LeaseHello::default());
         for _ in 0..3 {

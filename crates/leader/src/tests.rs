@@ -13,7 +13,9 @@ use mail::Ulid;
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Request;
-use queue::{Command, ItemFacts, ItemId, MemoryRows, MessageFacts, Origin, Rows, State, Timestamp};
+use queue::{
+    Command, ItemFacts, ItemId, ItemState, MemoryRows, MessageFacts, Origin, Rows, Timestamp,
+};
 use replica::wire::log::{STATE_MACHINE_VERSION, decode};
 
 use super::*;
@@ -39,22 +41,22 @@ impl ShardRows for MemoryRows {
 /// When the cluster's clock begins.
 const WALL: u64 = 1_760_000_000_000;
 
-struct World {
+struct LeaderHarness {
     leader: Leader,
     rows: MemoryRows,
     streams: Streams,
     bodies: BodyCache,
     now: Instant,
     index: u64,
-    members_know: u32,
-    out: Out,
+    voters_supported_version: u32,
+    out: LeaderOutput,
     requests: RequestId,
 }
 
-impl World {
+impl LeaderHarness {
     /// A leader with one stream, of a node that takes ten items.
-    fn new() -> World {
-        let mut world = World::elected();
+    fn new() -> LeaderHarness {
+        let mut world = LeaderHarness::elected();
         world.turn(|leader, cx| leader.begin(cx));
         world.rows.set_shard(queue::ShardState {
             version: STATE_MACHINE_VERSION,
@@ -64,7 +66,7 @@ impl World {
     }
 
     /// The same before it knows what its predecessor left.
-    fn elected() -> World {
+    fn elected() -> LeaderHarness {
         let rows = MemoryRows::default();
         let now = Instant::now();
         let config = LeaderConfig {
@@ -73,12 +75,12 @@ impl World {
             policy: Policy {
                 retry: queue::retry::Policy::default(),
                 reports: Arc::new(ReportSettings {
-                    reports: resource::ReportDomains::named("queue.example"),
+                    reports: resource::DsnSenderDomains::named("queue.example"),
                     ..ReportSettings::default()
                 }),
             },
             applied: 0,
-            waits: false,
+            awaits_policy: false,
             seed: 1,
             tickets: Arc::default(),
         };
@@ -97,15 +99,15 @@ impl World {
             classes: Vec::new(),
         };
         streams.credit(1, &credit);
-        World {
+        LeaderHarness {
             leader,
             rows,
             streams,
             bodies: BodyCache::new(1 << 20),
             now,
             index: 0,
-            members_know: STATE_MACHINE_VERSION,
-            out: Out::default(),
+            voters_supported_version: STATE_MACHINE_VERSION,
+            out: LeaderOutput::default(),
             requests: 0,
         }
     }
@@ -143,21 +145,21 @@ impl World {
 
     /// Two windows later.
     fn run(&mut self) -> Vec<Command> {
-        self.now += 2 * WINDOW;
+        self.now += 2 * BATCH_WINDOW;
         let environment = Environment {
             slept_ms: 0,
-            members_know: self.members_know,
+            voters_supported_version: self.voters_supported_version,
         };
         self.turn(|leader, cx| leader.run(environment, cx));
         self.apply()
     }
 
-    fn ask(&mut self, request: Request) {
+    fn send_lease_request(&mut self, request: Request) {
         self.turn(|leader, cx| leader.lease_request(1, request, cx));
     }
 
     /// What the node has heard.
-    fn heard(&mut self) -> Vec<What> {
+    fn take_events(&mut self) -> Vec<What> {
         let events = self.out.events.drain(..);
         let what = events.filter_map(|(_, outgoing)| match outgoing {
             Outgoing::Event(event) | Outgoing::Read { event, .. } => event.what,
@@ -167,9 +169,9 @@ impl World {
 
     /// Opens a lease session; its id.
     fn open(&mut self, sequence: u64) -> u64 {
-        self.ask(open(sequence));
+        self.send_lease_request(open(sequence));
         self.apply();
-        let heard = self.heard();
+        let heard = self.take_events();
         match &heard[..] {
             [.., What::Opened(opened)] if opened.sequence == sequence => opened.session,
             other => panic!("no lease session: {other:?}"),
@@ -189,7 +191,7 @@ impl World {
             facts: Box::new(facts),
             body,
         };
-        self.ask_append(what);
+        self.send_append(what);
         self.apply();
         ItemId { message, number: 0 }
     }
@@ -200,7 +202,7 @@ impl World {
         self.requests
     }
 
-    fn ask_append(&mut self, what: AppendKind) -> RequestId {
+    fn send_append(&mut self, what: AppendKind) -> RequestId {
         let request = self.request();
         self.turn(|leader, cx| leader.append(what, request, false, cx));
         request
@@ -232,7 +234,7 @@ fn facts(message: Ulid, body: &[u8]) -> MessageFacts {
             dsn: Vec::new(),
         }],
         size: body.len() as u64,
-        digest: mail::Digest::of(body),
+        digest: mail::Digest::compute(body),
         header_size: 0,
         eight_bit: false,
         smtputf8: false,
@@ -283,8 +285,8 @@ fn answers(heard: &[What]) -> Vec<String> {
 
 /// The state thread took a whole core while a leader waited for the declared retry times.
 #[test]
-fn a_leader_that_may_not_begin_yet_does_not_keep_its_thread_awake() {
-    let mut world = World::elected();
+fn unready_leader_does_not_busy_loop() {
+    let mut world = LeaderHarness::elected();
     world.now += Duration::from_secs(3);
     assert!(world.run().is_empty());
     let wake = world.leader.next_wake(&world.streams, world.now);
@@ -293,76 +295,86 @@ fn a_leader_that_may_not_begin_yet_does_not_keep_its_thread_awake() {
 
 #[test]
 fn each_request_to_open_has_its_own_answer() {
-    let mut world = World::new();
-    world.ask(open(1));
-    world.ask(open(2));
+    let mut world = LeaderHarness::new();
+    world.send_lease_request(open(1));
+    world.send_lease_request(open(2));
     world.apply();
-    assert_eq!(answers(&world.heard()), ["1 opened", "ended", "2 opened"]);
+    assert_eq!(
+        answers(&world.take_events()),
+        ["1 opened", "ended", "2 opened"]
+    );
 }
 
 #[test]
-fn a_request_to_open_that_comes_after_a_later_one_ends_nothing() {
-    let mut world = World::new();
+fn stale_open_request_does_not_end_the_session() {
+    let mut world = LeaderHarness::new();
     let session = world.open(2);
     // On an old connection it was under way for long.
-    world.ask(open(1));
+    world.send_lease_request(open(1));
     world.apply();
-    assert_eq!(answers(&world.heard()), ["1 not"]);
+    assert_eq!(answers(&world.take_events()), ["1 not"]);
     let session = queue::LeaseSessionId(session);
     assert!(world.rows.sessions().get(&session).is_some());
-    assert!(world.streams.of(0, session).is_some(), "still its stream");
+    assert!(
+        world.streams.for_session(0, session).is_some(),
+        "still its stream"
+    );
 }
 
 #[test]
-fn a_node_hears_of_a_request_to_open_that_failed() {
-    let mut world = World::new();
-    world.ask(open(1));
+fn failed_open_request_is_reported_to_the_node() {
+    let mut world = LeaderHarness::new();
+    world.send_lease_request(open(1));
     let lost = world.out.proposals.remove(0).ticket;
-    let World { leader, out, .. } = &mut world;
-    leader.failed(lost, Failure::Unknown, "", out);
-    assert_eq!(answers(&world.heard()), ["1 not"]);
+    let LeaderHarness { leader, out, .. } = &mut world;
+    leader.fail_proposal(lost, ProposalFailure::Unknown, "", out);
+    assert_eq!(answers(&world.take_events()), ["1 not"]);
 }
 
 /// Its node had room, and was given nothing any more: the credit went back to the lease session that was over.
 #[test]
-fn the_credit_of_a_grant_that_a_new_lease_session_overtook_goes_back_to_the_stream() {
-    let mut world = World::new();
+fn credit_of_superseded_grant_is_refunded_to_the_stream() {
+    let mut world = LeaderHarness::new();
     world.append(1);
     world.open(1);
     // In the log before the grant to the first one.
-    world.ask(open(2));
+    world.send_lease_request(open(2));
     let commands = world.run();
     assert!(matches!(
         commands[..],
-        [Command::OpenSession(_), Command::Window(_)]
+        [Command::OpenSession(_), Command::LeaseBatch(_)]
     ));
-    let credit = |world: &mut World| world.streams.get(1).map(|s| s.credit_items);
+    let credit = |world: &mut LeaderHarness| world.streams.get(1).map(|s| s.credit_items);
     assert_eq!(credit(&mut world), Some(9), "the grant is not made");
     world.run();
     let is_handout = |what: &What| matches!(what, What::Handout(_));
     assert_eq!(
-        world.heard().iter().filter(|what| is_handout(what)).count(),
+        world
+            .take_events()
+            .iter()
+            .filter(|what| is_handout(what))
+            .count(),
         1
     );
     assert_eq!(credit(&mut world), Some(9), "one item is out");
 }
 
 #[test]
-fn the_version_goes_up_when_every_voter_knows_it_and_digests_begin_then() {
-    let mut world = World::new();
+fn version_is_raised_with_voter_support_then_digests_start() {
+    let mut world = LeaderHarness::new();
     world.rows.set_shard(queue::ShardState::default());
-    world.members_know = 1;
-    let upkeep = |world: &mut World| {
+    world.voters_supported_version = 1;
+    let upkeep = |world: &mut LeaderHarness| {
         world.now += Duration::from_secs(20);
         let commands = world.run();
-        commands.into_iter().find(|c| c.since() > 1)
+        commands.into_iter().find(|c| c.min_version() > 1)
     };
     assert_eq!(upkeep(&mut world), None, "one voter's program is older");
-    world.members_know = 2;
+    world.voters_supported_version = 2;
     let raised = upkeep(&mut world);
     assert_eq!(raised, Some(Command::SetVersion { version: 2 }));
     assert_eq!(world.rows.shard().version_in_force(), 2);
-    let from = |world: &mut World| match upkeep(world) {
+    let from = |world: &mut LeaderHarness| match upkeep(world) {
         Some(Command::VerifyDigest { from, .. }) => Some(from.to_vec()),
         None => None,
         Some(other) => panic!("{other:?}"),
@@ -377,7 +389,7 @@ fn the_version_goes_up_when_every_voter_knows_it_and_digests_begin_then() {
 
 #[test]
 fn chunks_of_many_uploads_take_turns_and_few_are_in_flight() {
-    let mut world = World::new();
+    let mut world = LeaderHarness::new();
     let mut requests = Vec::new();
     for upload in 1..=6_u128 {
         let what = AppendKind::Chunk {
@@ -385,7 +397,7 @@ fn chunks_of_many_uploads_take_turns_and_few_are_in_flight() {
             seq: 0,
             data: Bytes::from_static(b"octets"),
         };
-        requests.push(world.ask_append(what));
+        requests.push(world.send_append(what));
     }
     assert_eq!(world.out.proposals.len(), chunks::CHUNKS_IN_FLIGHT_MAX);
     world.apply();
@@ -400,12 +412,13 @@ fn chunks_of_many_uploads_take_turns_and_few_are_in_flight() {
 /// something else woke the leader, up to five seconds.
 #[test]
 fn settles_leave_with_their_window_also_when_grants_leave_before() {
-    let mut world = World::new();
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
-    let granted = |world: &mut World, item: &ItemId| match world.rows.items().get(item)?.state {
-        State::Leased { token, .. } => Some(token),
-        _ => None,
-    };
+    let granted =
+        |world: &mut LeaderHarness, item: &ItemId| match world.rows.items().get(item)?.state {
+            ItemState::Leased { token, .. } => Some(token),
+            _ => None,
+        };
     let first = world.append(1);
     let token = granted(&mut world, &first).unwrap();
     while world.streams.get(1).is_some_and(|s| s.credit_items > 0) {
@@ -434,7 +447,7 @@ fn settles_leave_with_their_window_also_when_grants_leave_before() {
     world.streams.credit(1, &credit);
     let environment = Environment {
         slept_ms: 0,
-        members_know: world.members_know,
+        voters_supported_version: world.voters_supported_version,
     };
     world.turn(|leader, cx| leader.run(environment, cx));
     world.apply();
@@ -444,18 +457,18 @@ fn settles_leave_with_their_window_also_when_grants_leave_before() {
     );
     assert_eq!(world.answer(request), None, "the window is not over");
     let wake = world.leader.next_wake(&world.streams, world.now);
-    assert!(wake <= world.now + WINDOW, "{:?}", wake - world.now);
+    assert!(wake <= world.now + BATCH_WINDOW, "{:?}", wake - world.now);
     world.run();
     let applied = Answer::Settle(v1::SettleOutcome::Applied, String::new());
     assert_eq!(world.answer(request), Some(applied));
 }
 
 #[test]
-fn an_abandoned_upload_makes_room_at_once_and_a_message_is_not_touched() {
-    let mut world = World::new();
+fn abandon_frees_an_upload_but_not_a_queued_message() {
+    let mut world = LeaderHarness::new();
     let message = Ulid::from_parts(WALL, 1 << 8);
-    let ask = |world: &mut World, what| {
-        let request = world.ask_append(what);
+    let ask = |world: &mut LeaderHarness, what| {
+        let request = world.send_append(what);
         world.apply();
         world.run();
         world.answer(request)

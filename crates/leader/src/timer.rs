@@ -7,26 +7,26 @@
 
 use bytes::Bytes;
 use queue::{
-    Command, Item, ItemId, ItemTimer, Message, RecipientId, State, TimerKey, Timestamp, Verdict,
+    Command, Item, ItemId, ItemState, ItemTimer, Message, RecipientId, TimerKey, Timestamp, Verdict,
 };
 
 use super::planted::{Mutation as Bug, planted};
-use super::report::{Reason, Told};
+use super::report::{DsnRecipient, Reason};
 use super::waiter::Waiter;
-use super::{Leader, LeaderContext, Pending, ShardRows};
+use super::{Leader, LeaderContext, PendingHeaderRead, ShardRows};
 
 /// Timers of one read.
-const TIMERS_READ: usize = 2 * TIMERS_AT_ONCE;
+const TIMERS_PER_READ: usize = 2 * CONCURRENT_TIMERS_MAX;
 
 /// Reads of one scan, where all that they find is due: some milliseconds of a second.
 const READS_MAX: usize = 8;
 
 /// Timers that are worked on at once: each may need a header block and an entry.
-const TIMERS_AT_ONCE: usize = 64;
+const CONCURRENT_TIMERS_MAX: usize = 64;
 
 /// So few of them left, and the next are begun: a million notices that are due at once take as long as their entries do,
 /// not 64 a second.
-const TIMERS_REFILL: usize = TIMERS_AT_ONCE / 2;
+const TIMERS_REFILL: usize = CONCURRENT_TIMERS_MAX / 2;
 
 impl Leader {
     pub(super) fn run_timers(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
@@ -38,18 +38,18 @@ impl Leader {
             return;
         };
         for _ in 0..READS_MAX {
-            let page = cx.rows.timers().range(from.as_ref(), TIMERS_READ);
-            let whole = page.len() == TIMERS_READ;
+            let page = cx.rows.timers().range(from.as_ref(), TIMERS_PER_READ);
+            let whole = page.len() == TIMERS_PER_READ;
             for (key, _) in page {
                 if key.at > time {
                     return;
                 }
-                if self.timers_busy.len() >= TIMERS_AT_ONCE {
+                if self.timers_busy.len() >= CONCURRENT_TIMERS_MAX {
                     (self.timers_left, self.timers_from) = (true, Some(key));
                     return;
                 }
                 self.run_timer(key.item, since, time, cx);
-                from = Some(behind(key));
+                from = Some(next_timer_key(key));
             }
             if !whole {
                 return;
@@ -77,33 +77,33 @@ impl Leader {
         let Some(message) = cx.rows.messages().get(&item.message) else {
             return;
         };
-        let waits = matches!(row.state, State::Waiting { .. });
-        let tried = self.is_still_tried(&row, &message, since, time);
+        let waits = matches!(row.state, ItemState::Waiting { .. });
+        let tried = self.awaits_attempt(&row, &message, since, time);
         if !waits || (tried && !planted(Bug::Hasty)) {
             return;
         }
         let expire = time >= message.expires;
-        let heard = !message.is_report && !message.return_path.is_empty();
-        let gathers = Leader::gathers(cx.rows);
-        if heard && gathers && !expire {
+        let can_receive_dsn = !message.is_report && !message.return_path.is_empty();
+        let gathers = Leader::batches_dsns(cx.rows);
+        if can_receive_dsn && gathers && !expire {
             return self.run_report(item.message, true, cx);
         }
         self.timers_busy.insert(item);
         if expire {
             self.log_given_up(item, &row, &message, &[], cx);
             if message.is_report {
-                super::report::lost(item, &message, None);
+                super::report::log_undeliverable_dsn(item, &message, None);
             }
         }
-        if !heard || gathers {
+        if !can_receive_dsn || gathers {
             self.propose_timer(item, expire, Vec::new(), Bytes::new(), cx);
         } else {
-            self.with_header(Pending::Timer(item, expire), &message, cx);
+            self.with_header(PendingHeaderRead::Timer(item, expire), &message, cx);
         }
     }
 
     /// Whether a waiting item whose timer is due is left to an attempt first. `since`: there are delivery nodes.
-    pub(super) fn is_still_tried(
+    pub(super) fn awaits_attempt(
         &self,
         row: &Item,
         message: &Message,
@@ -152,7 +152,7 @@ impl Leader {
             .into_iter()
             .filter(|(id, r)| id.item == item && !terminal(r.result.as_ref().map(|r| r.verdict)));
         let open: Vec<_> = open
-            .map(|(_, recipient)| Told::of(&recipient, &row))
+            .map(|(_, recipient)| DsnRecipient::from_rows(&recipient, &row))
             .collect();
         let reason = if expire {
             Reason::Expired
@@ -183,7 +183,7 @@ impl Leader {
 }
 
 /// The first key behind `key`.
-fn behind(key: TimerKey) -> TimerKey {
+fn next_timer_key(key: TimerKey) -> TimerKey {
     let number = key.item.number.saturating_add(1);
     let item = ItemId { number, ..key.item };
     TimerKey { item, ..key }

@@ -53,7 +53,7 @@ pub struct KnownVersions {
 
 /// What becomes of the next version.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Upgrade {
+pub enum UpgradeStatus {
     /// The newest one is in force.
     Done,
     /// This one comes into force.
@@ -92,20 +92,20 @@ impl UpgradeGate {
     }
 
     /// What becomes of the version after `in_force`.
-    pub fn look(
+    pub fn evaluate(
         &mut self,
         in_force: u32,
         known: &KnownVersions,
         choice: UpgradeChoice,
         now: Instant,
-    ) -> Upgrade {
+    ) -> UpgradeStatus {
         // Of these the voters alone decide, as the programs do that know no others.
         let early = known.voters.min(known.own).min(ALLOWED_BY_CONTROL - 1);
         if early > in_force {
-            return Upgrade::Raise(early);
+            return UpgradeStatus::Raise(early);
         }
         if known.own <= in_force {
-            return Upgrade::Done;
+            return UpgradeStatus::Done;
         }
         let all = match planted(Bug::UpgradeIgnoresClients) {
             true => known.voters,
@@ -114,7 +114,7 @@ impl UpgradeGate {
         let next = all.min(known.voters).min(known.own);
         if next <= in_force {
             self.since = None;
-            return Upgrade::Behind(known.behind.clone());
+            return UpgradeStatus::Behind(known.behind.clone());
         }
         self.since.take_if(|(version, _)| *version != next);
         let (_, since) = *self.since.get_or_insert((next, now));
@@ -122,31 +122,33 @@ impl UpgradeGate {
             .wait
             .saturating_sub(now.saturating_duration_since(since));
         match choice {
-            UpgradeChoice::Hold if planted(Bug::UpgradeIgnoresHold) => Upgrade::Raise(next),
-            UpgradeChoice::Wait if planted(Bug::UpgradeSkipsWait) => Upgrade::Raise(next),
-            UpgradeChoice::Finish if planted(Bug::UpgradeIgnoresFinish) => Upgrade::Waits(left),
-            UpgradeChoice::Hold => Upgrade::Held,
-            UpgradeChoice::Wait if !self.is_new && !left.is_zero() => Upgrade::Waits(left),
-            UpgradeChoice::Wait | UpgradeChoice::Finish => Upgrade::Raise(next),
+            UpgradeChoice::Hold if planted(Bug::UpgradeIgnoresHold) => UpgradeStatus::Raise(next),
+            UpgradeChoice::Wait if planted(Bug::UpgradeSkipsWait) => UpgradeStatus::Raise(next),
+            UpgradeChoice::Finish if planted(Bug::UpgradeIgnoresFinish) => {
+                UpgradeStatus::Waits(left)
+            }
+            UpgradeChoice::Hold => UpgradeStatus::Held,
+            UpgradeChoice::Wait if !self.is_new && !left.is_zero() => UpgradeStatus::Waits(left),
+            UpgradeChoice::Wait | UpgradeChoice::Finish => UpgradeStatus::Raise(next),
         }
     }
 }
 
-impl fmt::Display for Upgrade {
+impl fmt::Display for UpgradeStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Upgrade::Done => f.write_str("the newest stored format is in force"),
-            Upgrade::Raise(_) => f.write_str("the new stored format comes into force"),
-            Upgrade::Waits(left) => write!(
+            UpgradeStatus::Done => f.write_str("the newest stored format is in force"),
+            UpgradeStatus::Raise(_) => f.write_str("the new stored format comes into force"),
+            UpgradeStatus::Waits(left) => write!(
                 f,
                 "every node knows the new stored format; it comes into force in {} min. Before that, older programs can still take over: \
                  `postroad upgrade hold` keeps it so, `postroad upgrade finish` ends the wait",
                 left.as_secs().div_ceil(60)
             ),
-            Upgrade::Held => f.write_str(
+            UpgradeStatus::Held => f.write_str(
                 "the new stored format is held back, and older programs can still take over; `postroad upgrade finish` lets it come into force",
             ),
-            Upgrade::Behind(nodes) => write!(
+            UpgradeStatus::Behind(nodes) => write!(
                 f,
                 "the new stored format waits for nodes with an older program, or that were not heard of: {}",
                 nodes.join(", ")
@@ -171,18 +173,18 @@ mod tests {
     fn a_version_can_be_skipped_and_each_waits_its_own_hour() {
         let hour = Duration::from_secs(3600);
         let (mut gate, start) = (UpgradeGate::new(hour), now());
-        let mut look = |all, after: Duration| {
+        let mut evaluate = |all, after: Duration| {
             let known = KnownVersions {
                 own: 5,
                 voters: 5,
                 all,
                 behind: Vec::new(),
             };
-            gate.look(3, &known, UpgradeChoice::Wait, start + after)
+            gate.evaluate(3, &known, UpgradeChoice::Wait, start + after)
         };
-        assert_eq!(look(4, Duration::ZERO), Upgrade::Waits(hour));
-        assert_eq!(look(5, hour / 2), Upgrade::Waits(hour));
-        assert_eq!(look(5, hour * 3 / 2), Upgrade::Raise(5));
+        assert_eq!(evaluate(4, Duration::ZERO), UpgradeStatus::Waits(hour));
+        assert_eq!(evaluate(5, hour / 2), UpgradeStatus::Waits(hour));
+        assert_eq!(evaluate(5, hour * 3 / 2), UpgradeStatus::Raise(5));
     }
 
     #[test]
@@ -196,30 +198,36 @@ mod tests {
             behind: vec!["edge edge-0".into()],
         };
         let wait = UpgradeChoice::Wait;
-        assert_eq!(gate.look(1, &known(3, 3), wait, start), Upgrade::Raise(3));
-        let behind = Upgrade::Behind(vec!["edge edge-0".into()]);
-        assert_eq!(gate.look(3, &known(4, 3), wait, start), behind);
         assert_eq!(
-            gate.look(3, &known(4, 4), wait, start),
-            Upgrade::Waits(hour)
+            gate.evaluate(1, &known(3, 3), wait, start),
+            UpgradeStatus::Raise(3)
+        );
+        let behind = UpgradeStatus::Behind(vec!["edge edge-0".into()]);
+        assert_eq!(gate.evaluate(3, &known(4, 3), wait, start), behind);
+        assert_eq!(
+            gate.evaluate(3, &known(4, 4), wait, start),
+            UpgradeStatus::Waits(hour)
         );
         // One came back with the older program.
         let later = start + hour / 2;
-        assert_eq!(gate.look(3, &known(4, 3), wait, later), behind);
+        assert_eq!(gate.evaluate(3, &known(4, 3), wait, later), behind);
         assert_eq!(
-            gate.look(3, &known(4, 4), wait, later),
-            Upgrade::Waits(hour)
+            gate.evaluate(3, &known(4, 4), wait, later),
+            UpgradeStatus::Waits(hour)
         );
         let end = later + hour;
         let all = known(4, 4);
-        assert_eq!(gate.look(3, &all, UpgradeChoice::Hold, end), Upgrade::Held);
-        assert_eq!(gate.look(3, &all, wait, end), Upgrade::Raise(4));
-        assert_eq!(gate.look(4, &all, wait, end), Upgrade::Done);
+        assert_eq!(
+            gate.evaluate(3, &all, UpgradeChoice::Hold, end),
+            UpgradeStatus::Held
+        );
+        assert_eq!(gate.evaluate(3, &all, wait, end), UpgradeStatus::Raise(4));
+        assert_eq!(gate.evaluate(4, &all, wait, end), UpgradeStatus::Done);
 
         let mut gate = UpgradeGate::new(hour);
-        let finish = gate.look(3, &all, UpgradeChoice::Finish, start);
-        assert_eq!(finish, Upgrade::Raise(4));
+        let finish = gate.evaluate(3, &all, UpgradeChoice::Finish, start);
+        assert_eq!(finish, UpgradeStatus::Raise(4));
         gate.cluster_created();
-        assert_eq!(gate.look(3, &all, wait, start), Upgrade::Raise(4));
+        assert_eq!(gate.evaluate(3, &all, wait, start), UpgradeStatus::Raise(4));
     }
 }

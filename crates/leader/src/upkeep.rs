@@ -19,21 +19,21 @@ const DIGEST_PAUSE: Duration = Duration::from_secs(1);
 const PASS_PAUSE: Duration = Duration::from_secs(600);
 
 /// A new leader waits for so long: after an election there is more urgent work.
-const FIRST_PASS: Duration = Duration::from_secs(10);
+const FIRST_PASS_DELAY: Duration = Duration::from_secs(10);
 
 /// How far the comparison of the replicas has come. A new leader begins at the first row.
-pub(super) struct Pass {
+pub(super) struct DigestPass {
     from: Vec<u8>,
     next_at: Instant,
-    pub(super) under_way: bool,
+    pub(super) in_flight: bool,
 }
 
-impl Pass {
-    pub(super) fn new(now: Instant) -> Pass {
-        Pass {
+impl DigestPass {
+    pub(super) fn new(now: Instant) -> DigestPass {
+        DigestPass {
             from: Vec::new(),
-            next_at: now + FIRST_PASS,
-            under_way: false,
+            next_at: now + FIRST_PASS_DELAY,
+            in_flight: false,
         }
     }
 }
@@ -71,9 +71,9 @@ impl Leader {
             from: self.pass.from.as_slice().into(),
             rows: DIGEST_ROWS,
         };
-        let known = cx.rows.shard().version_in_force() >= command.since();
-        if known && !self.pass.under_way && cx.now >= self.pass.next_at {
-            self.pass.under_way = true;
+        let known = cx.rows.shard().version_in_force() >= command.min_version();
+        if known && !self.pass.in_flight && cx.now >= self.pass.next_at {
+            self.pass.in_flight = true;
             self.propose(command, Bytes::new(), Waiter::Digest, cx);
         }
     }

@@ -4,21 +4,23 @@ use mail::Ulid;
 use proto::v1;
 use queue::{Effect, ItemId, LeaseSessionId, SettleItem};
 
-use super::grants::Reserved;
-use super::{Answer, Leader, LeaderContext, Out, ShardRows, admin, append, lease, records, settle};
-use crate::{Failure, RequestId, StreamId};
+use super::grants::CreditReservation;
+use super::{
+    Answer, Leader, LeaderContext, LeaderOutput, ShardRows, admin, append, lease, records, settle,
+};
+use crate::{ProposalFailure, RequestId, StreamId};
 
 /// What waits for an entry.
 pub(super) enum Waiter {
     /// An Append that is answered at commit; only the note of it goes.
-    Fast(Ulid, Reserved),
+    AnsweredAtCommit(Ulid, CreditReservation),
     /// An Append of chunks.
-    Append(RequestId, Ulid, Reserved),
+    Append(RequestId, Ulid, CreditReservation),
     Chunk(RequestId),
     Settle(Vec<RequestId>),
     /// Of which stream, and which of its requests.
     Open(StreamId, u64),
-    Window(Vec<(LeaseSessionId, u64)>, Reserved),
+    Window(Vec<(LeaseSessionId, u64)>, CreditReservation),
     Admin(RequestId),
     Records(RequestId),
     Timer(ItemId),
@@ -39,9 +41,9 @@ impl Leader {
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         match waiter {
-            Waiter::Fast(_, reserved) => self.grants.applied(reserved),
+            Waiter::AnsweredAtCommit(_, reserved) => self.grants.applied(reserved),
             Waiter::Internal | Waiter::Expire(_) => {}
-            Waiter::Digest => self.pass.under_way = false,
+            Waiter::Digest => self.pass.in_flight = false,
             Waiter::TakeBack(settle) => {
                 self.taken_back.remove(&(settle.item, settle.token));
             }
@@ -50,7 +52,7 @@ impl Leader {
                 cx.out.answer_append(request, append::outcome(effects));
             }
             Waiter::Chunk(request) => {
-                self.chunks.ended();
+                self.chunks.complete_one();
                 cx.out
                     .answer_append(request, append::chunk_outcome(effects));
             }
@@ -83,30 +85,30 @@ impl Leader {
     pub(super) fn fail(
         &mut self,
         waiter: Waiter,
-        why: Failure,
+        failure: ProposalFailure,
         leader_address: &str,
-        out: &mut Out,
+        out: &mut LeaderOutput,
     ) {
-        let append = why.append_outcome();
-        let settle = match why {
-            Failure::NotLeader => v1::SettleOutcome::NotLeader,
-            Failure::Busy => v1::SettleOutcome::Busy,
-            Failure::Unknown => v1::SettleOutcome::Unknown,
+        let append = failure.append_outcome();
+        let settle = match failure {
+            ProposalFailure::NotLeader => v1::SettleOutcome::NotLeader,
+            ProposalFailure::Busy => v1::SettleOutcome::Busy,
+            ProposalFailure::Unknown => v1::SettleOutcome::Unknown,
         };
         let address = || leader_address.to_owned();
         match waiter {
-            Waiter::Fast(message, reserved) => {
+            Waiter::AnsweredAtCommit(message, reserved) => {
                 self.in_flight.remove(&message);
-                self.grants.undone(reserved, &mut self.scheduler);
+                self.grants.roll_back(reserved, &mut self.scheduler);
             }
             Waiter::Append(request, message, reserved) => {
                 self.in_flight.remove(&message);
-                self.grants.undone(reserved, &mut self.scheduler);
+                self.grants.roll_back(reserved, &mut self.scheduler);
                 let answer = Answer::Append(append, address());
                 out.answers.push((request, answer));
             }
             Waiter::Chunk(request) => {
-                self.chunks.ended();
+                self.chunks.complete_one();
                 let answer = Answer::Append(append, address());
                 out.answers.push((request, answer));
             }
@@ -128,14 +130,14 @@ impl Leader {
             Waiter::Internal => {}
             // So does it here: the item would stay leased until its deadline.
             Waiter::TakeBack(settle) => self.to_take_back.push(*settle),
-            Waiter::Digest => self.pass.under_way = false,
+            Waiter::Digest => self.pass.in_flight = false,
             // The grants of this window were not made; its keepalives are asked again by the nodes.
-            Waiter::Window(_, reserved) => self.grants.undone(reserved, &mut self.scheduler),
+            Waiter::Window(_, reserved) => self.grants.roll_back(reserved, &mut self.scheduler),
             Waiter::Timer(item) => {
                 self.timers_busy.remove(&item);
             }
             Waiter::Records(request) => {
-                let answer = records::ask_again(leader_address);
+                let answer = records::retry_response(leader_address);
                 out.answers.push((request, answer));
             }
             Waiter::Expire(session) => {

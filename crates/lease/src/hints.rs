@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use proto::v1;
 use v1::lease_request::What as Request;
 
-use super::{BUSY_MAX, Effect, Leases, WINDOW_DEFAULT, WINDOWS_MAX};
-use crate::{Lane, Pause, Why};
+use super::{BACKOFFS_MAX, Effect, Leases, WINDOW_DEFAULT, WINDOWS_MAX};
+use crate::{Lane, Pause, PauseCause};
 
 /// How often the destinations whose back-off is over are forgotten.
-const PRUNE_EVERY: Duration = Duration::from_secs(60);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One thing to say; what exactly is looked up when it is said.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -50,7 +50,7 @@ impl Hints {
 
 impl Leases {
     /// This many unsettled items of each lane of a destination are wanted from each shard.
-    pub fn window(&mut self, destination: &str, items: u32) {
+    pub fn set_window(&mut self, destination: &str, items: u32) {
         let before = self.windows.get(destination).copied();
         if before.unwrap_or(WINDOW_DEFAULT) == items {
             return;
@@ -69,12 +69,13 @@ impl Leases {
 
     /// A destination is backing off: hand out nothing of it for so long.
     pub fn busy(&mut self, destination: &str, pause: Pause, now: Instant) {
-        if self.busy.len() >= BUSY_MAX && !self.busy.contains_key(destination) {
+        if self.backoffs.len() >= BACKOFFS_MAX && !self.backoffs.contains_key(destination) {
             self.prune(now);
         }
-        if self.busy.len() < BUSY_MAX || self.busy.contains_key(destination) {
-            let until = now + pause.time;
-            self.busy.insert(destination.to_string(), (until, pause));
+        if self.backoffs.len() < BACKOFFS_MAX || self.backoffs.contains_key(destination) {
+            let until = now + pause.duration;
+            self.backoffs
+                .insert(destination.to_string(), (until, pause));
             for link in self.links.values_mut() {
                 link.hints.push(Hint::Busy(destination.to_string()));
             }
@@ -82,8 +83,8 @@ impl Leases {
     }
 
     /// A destination backs off no more. It is said whatever was said before: a word of its back-off may still be on its way.
-    pub fn free(&mut self, destination: &str) {
-        self.busy.remove(destination);
+    pub fn end_backoff(&mut self, destination: &str) {
+        self.backoffs.remove(destination);
         for link in self.links.values_mut() {
             link.hints.push(Hint::Free(destination.to_string()));
         }
@@ -91,25 +92,25 @@ impl Leases {
 
     /// A lease session stands on the stream with this serial. The queue knows of a back-off by lease session, so one
     /// that was told before it began does not hold for it.
-    pub(super) fn repeat_busy(&mut self, serial: u64) {
+    pub(super) fn resend_backoffs(&mut self, serial: u64) {
         let link = self.links.values_mut().find(|link| link.serial == serial);
         if let Some(link) = link {
-            for destination in self.busy.keys() {
+            for destination in self.backoffs.keys() {
                 link.hints.push(Hint::Busy(destination.clone()));
             }
         }
     }
 
     /// Forgets, now and then, which destinations backed off once.
-    pub(super) fn prune_now_and_then(&mut self, now: Instant) {
-        if self.pruned.is_none_or(|last| now - last >= PRUNE_EVERY) {
+    pub(super) fn prune_if_due(&mut self, now: Instant) {
+        if self.pruned.is_none_or(|last| now - last >= PRUNE_INTERVAL) {
             self.prune(now);
         }
     }
 
     fn prune(&mut self, now: Instant) {
         self.pruned = Some(now);
-        self.busy.retain(|_, (until, _)| *until > now);
+        self.backoffs.retain(|_, (until, _)| *until > now);
     }
 
     /// What is to be told to the queue node at `address`, at most `room` requests; the rest waits for more room.
@@ -127,7 +128,7 @@ impl Leases {
                     Request::Window(v1::DestinationWindow { destination, items })
                 }
                 Hint::Busy(destination) => {
-                    let Some((until, pause)) = self.busy.get(&destination) else {
+                    let Some((until, pause)) = self.backoffs.get(&destination) else {
                         continue;
                     };
                     let left = until.saturating_duration_since(now);
@@ -136,7 +137,7 @@ impl Leases {
                     }
                     let for_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
                     Request::Busy(v1::DestinationBusy {
-                        answers: pause.why != Why::Unreached,
+                        answers: pause.cause != PauseCause::Unreachable,
                         reason: pause.text.to_string(),
                         destination,
                         for_ms,
@@ -144,13 +145,13 @@ impl Leases {
                     })
                 }
                 // It may have begun to back off again.
-                Hint::Free(destination) if self.busy.contains_key(&destination) => continue,
+                Hint::Free(destination) if self.backoffs.contains_key(&destination) => continue,
                 Hint::Free(destination) => Request::Busy(v1::DestinationBusy {
                     destination,
                     ..Default::default()
                 }),
                 Hint::Lane(lane) => match link.parks.remove(&lane) {
-                    Some(pause) => Request::Busy(lane.word(pause)),
+                    Some(pause) => Request::Busy(lane.to_busy_hint(pause)),
                     None => continue,
                 },
             };

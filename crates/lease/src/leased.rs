@@ -2,7 +2,7 @@
 //! lives. Pure: the moment comes in as argument.
 //!
 //! Every step that the outside can see asks here first: [`LeasedItems::begin`] before DATA, [`LeasedItems::pass_dot`] before the final
-//! dot. A node that has not heard from a shard's leader for [`FENCE`] answers no to itself, so it has fallen silent before
+//! dot. A node that has not heard from a shard's leader for [`FENCE_TIMEOUT`] answers no to itself, so it has fallen silent before
 //! the leader gives its items to another node.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -15,17 +15,17 @@ use crate::planted::{Mutation as Bug, planted};
 
 /// A lease session that was not proved for this long is dead for good. The leader waits 30 s from a later moment, so ten
 /// seconds are left for clocks that differ, a slow commit and a late scheduler.
-pub const FENCE: Duration = Duration::from_secs(20);
+pub const FENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Grants that are over and still known by their tokens: half a minute of a busy node, some 3 MiB. A leader that stood
 /// still may hand one of them out when it goes on; most of those come on a stream that counts for nothing any more.
-const OVER_MAX: usize = 32 * 1024;
+const FINISHED_GRANTS_MAX: usize = 32 * 1024;
 
 /// A larger body is fetched piece by piece, so this is what it takes of our memory, and what the queue counts of credit.
 const BODY_HELD_MAX: u64 = 1024 * 1024;
 
 /// Octets of credit that a hand-out takes.
-pub fn weight(handout: &v1::Handout) -> u64 {
+pub fn credit_bytes(handout: &v1::Handout) -> u64 {
     handout
         .message
         .as_ref()
@@ -53,7 +53,7 @@ pub struct LeasedItem {
     /// The last grant's.
     pub token: u64,
     /// Of the grant that this attempt began with.
-    first: u64,
+    first_token: u64,
     /// The lease session that it is held under.
     pub session: u64,
     /// How far its attempt is.
@@ -74,7 +74,7 @@ pub struct LeasedItem {
 
 /// Why an attempt must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopReason {
     /// The lease session is dead or too long unproved: hand the item back.
     Fenced,
     /// The item is no longer ours: forget it.
@@ -83,7 +83,7 @@ pub enum Stop {
 
 /// What a hand-out means to what is in hand.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Take {
+pub enum HandoutOutcome {
     /// To be worked on.
     New,
     /// Already being worked on: under this token, or now under this one.
@@ -94,25 +94,25 @@ pub enum Take {
 
 /// What an answer of the queue to results means for their item.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answered {
+pub enum SettleAck {
     /// This node has it no more: the journal may forget it.
     Over,
     /// It came back under this newer grant while its results were on their way: they must be settled again.
-    Again {
+    Regranted {
         /// Of the newer grant.
         token: u64,
         /// Of the newer grant.
         session: u64,
     },
     /// The results were those of an earlier attempt. What the journal has of the item is the next one's.
-    Earlier,
+    Stale,
 }
 
 #[derive(Debug)]
 struct Session {
     id: u64,
     /// When the youngest request was sent that the leader answered.
-    proved: Instant,
+    confirmed_at: Instant,
 }
 
 /// All items and lease sessions of this node.
@@ -124,13 +124,13 @@ pub struct LeasedItems {
     sessions: HashMap<u32, Session>,
     /// Handed back under this token, and not yet answered: a stream that reopens may send it once more.
     released: HashMap<ItemId, u64>,
-    /// The last token of items that are no longer in hand, oldest first in `over_order`.
-    over: HashMap<ItemId, u64>,
-    over_order: VecDeque<(ItemId, u64)>,
+    /// The last token of items that are no longer in hand, oldest first in `finished_order`.
+    finished: HashMap<ItemId, u64>,
+    finished_order: VecDeque<(ItemId, u64)>,
     /// By the serial of the stream: credit that is free again.
     freed: HashMap<u64, (u32, u64)>,
     /// Items whose results a journal held: the lease session of their shard waits for them.
-    first: HashSet<ItemId>,
+    recovered: HashSet<ItemId>,
 }
 
 impl LeasedItems {
@@ -141,58 +141,64 @@ impl LeasedItems {
             items: BTreeMap::new(),
             sessions: HashMap::new(),
             released: HashMap::new(),
-            over: HashMap::new(),
-            over_order: VecDeque::new(),
+            finished: HashMap::new(),
+            finished_order: VecDeque::new(),
             freed: HashMap::new(),
-            first: HashSet::new(),
+            recovered: HashSet::new(),
         }
     }
 
-    /// A new lease session of a shard; `proved` is when it was asked for.
-    pub fn open(&mut self, shard: u32, id: u64, proved: Instant) {
-        self.sessions.insert(shard, Session { id, proved });
+    /// A new lease session of a shard; `confirmed_at` is when it was asked for.
+    pub fn open_session(&mut self, shard: u32, id: u64, confirmed_at: Instant) {
+        self.sessions.insert(shard, Session { id, confirmed_at });
     }
 
     /// The leader answered what was sent at `sent`.
-    pub fn prove(&mut self, shard: u32, id: u64, sent: Instant) {
+    pub fn confirm_session(&mut self, shard: u32, id: u64, sent: Instant) {
         if let Some(session) = self
             .sessions
             .get_mut(&shard)
             .filter(|session| session.id == id)
         {
-            session.proved = session.proved.max(sent);
+            session.confirmed_at = session.confirmed_at.max(sent);
         }
     }
 
     /// The shard's lease session is dead for good: nothing under it starts DATA or sends a final dot from now on.
-    pub fn end(&mut self, shard: u32) {
+    pub fn end_session(&mut self, shard: u32) {
         self.sessions.remove(&shard);
     }
 
     /// The shard's lease session, when it has not been unproved for too long.
-    pub fn live(&self, shard: u32, now: Instant) -> Option<u64> {
+    pub fn live_session(&self, shard: u32, now: Instant) -> Option<u64> {
         let session = self.sessions.get(&shard)?;
-        let proved = now.saturating_duration_since(session.proved) < self.fence;
-        (proved || planted(Bug::NoFence)).then_some(session.id)
+        let is_confirmed = now.saturating_duration_since(session.confirmed_at) < self.fence;
+        (is_confirmed || planted(Bug::NoFence)).then_some(session.id)
     }
 
     /// Takes a hand-out in.
-    pub fn take(&mut self, item: ItemId, shard: u32, link: u64, handout: &v1::Handout) -> Take {
+    pub fn accept_handout(
+        &mut self,
+        item: ItemId,
+        shard: u32,
+        link: u64,
+        handout: &v1::Handout,
+    ) -> HandoutOutcome {
         let recipients: Vec<u32> = handout
             .recipients
             .iter()
             .map(|recipient| recipient.recipient)
             .collect();
         if self.released.get(&item) == Some(&handout.token) {
-            return Take::Known;
+            return HandoutOutcome::Known;
         }
         // Tokens of an item only grow: this grant is settled or handed back, and a leader of before has not heard of it.
         if self
-            .over
+            .finished
             .get(&item)
             .is_some_and(|over| *over >= handout.token)
         {
-            return Take::Known;
+            return HandoutOutcome::Known;
         }
         // A deferral that the queue has, but not yet told us: the next attempt begins.
         let next = |held: &LeasedItem| {
@@ -200,27 +206,27 @@ impl LeasedItems {
         };
         if let Some(held) = self.items.get_mut(&item).filter(|held| !next(held)) {
             if held.token > handout.token {
-                return Take::Known; // An older grant, sent again: ours is newer.
+                return HandoutOutcome::Known; // An older grant, sent again: ours is newer.
             }
             if held.recipients != recipients
                 && held.stage < Stage::PastDot
                 && held.token != handout.token
             {
                 held.revoked = true;
-                return Take::Refused;
+                return HandoutOutcome::Refused;
             }
             // The queue gave it to us again while we still work on it: go on, under the new token. Whatever took the earlier
             // grant away does not touch this one.
             held.revoked &= held.token == handout.token;
             (held.token, held.session) = (handout.token, handout.session);
-            return Take::Known;
+            return HandoutOutcome::Known;
         }
-        let bytes = weight(handout);
+        let bytes = credit_bytes(handout);
         let (token, session) = (handout.token, handout.session);
         let held = LeasedItem {
             shard,
             token,
-            first: token,
+            first_token: token,
             session,
             stage: Stage::Queued,
             bytes,
@@ -233,11 +239,11 @@ impl LeasedItems {
         // The credit of an attempt that is replaced goes back.
         self.drop_item(item);
         self.items.insert(item, held);
-        Take::New
+        HandoutOutcome::New
     }
 
     /// Takes in what the journal says: past the dot or settling, without a stream.
-    pub fn recall(&mut self, item: ItemId, request: &v1::SettleRequest, stage: Stage) {
+    pub fn restore(&mut self, item: ItemId, request: &v1::SettleRequest, stage: Stage) {
         let recipients = request
             .results
             .iter()
@@ -246,7 +252,7 @@ impl LeasedItems {
         let held = LeasedItem {
             shard: request.shard,
             token: request.token,
-            first: request.token,
+            first_token: request.token,
             session: request.session,
             stage,
             bytes: 0,
@@ -258,40 +264,45 @@ impl LeasedItems {
         };
         self.items.insert(item, held);
         if stage == Stage::Settling {
-            self.first.insert(item);
+            self.recovered.insert(item);
         }
     }
 
     /// The queue has an item's results; true: a journal held them, and the lease session of its shard waits for them.
-    pub fn settled_first(&mut self, item: ItemId) -> bool {
-        self.first.remove(&item)
+    pub fn finish_recovered(&mut self, item: ItemId) -> bool {
+        self.recovered.remove(&item)
     }
 
     /// May a transaction start for it?
-    pub fn begin(&mut self, item: ItemId, now: Instant) -> Result<(), Stop> {
+    pub fn begin(&mut self, item: ItemId, now: Instant) -> Result<(), StopReason> {
         if self.is_withdrawn(item) {
-            return Err(Stop::Fenced);
+            return Err(StopReason::Fenced);
         }
         self.advance(item, Stage::Sending, now).map(drop)
     }
 
     /// May its final dot be sent, or may it go on after one? From here on it counts as perhaps delivered. Gives its token and
     /// lease session.
-    pub fn pass_dot(&mut self, item: ItemId, now: Instant) -> Result<(u64, u64), Stop> {
+    pub fn pass_dot(&mut self, item: ItemId, now: Instant) -> Result<(u64, u64), StopReason> {
         self.advance(item, Stage::PastDot, now)
     }
 
-    fn advance(&mut self, item: ItemId, stage: Stage, now: Instant) -> Result<(u64, u64), Stop> {
+    fn advance(
+        &mut self,
+        item: ItemId,
+        stage: Stage,
+        now: Instant,
+    ) -> Result<(u64, u64), StopReason> {
         let held = self
             .items
             .get(&item)
             .filter(|held| !held.revoked)
-            .ok_or(Stop::Revoked)?;
-        let live = self.live(held.shard, now);
+            .ok_or(StopReason::Revoked)?;
+        let live = self.live_session(held.shard, now);
         if live.is_none_or(|live| live != held.session && !planted(Bug::AnySession)) {
-            return Err(Stop::Fenced);
+            return Err(StopReason::Fenced);
         }
-        let held = self.items.get_mut(&item).ok_or(Stop::Revoked)?;
+        let held = self.items.get_mut(&item).ok_or(StopReason::Revoked)?;
         held.stage = stage;
         Ok((held.token, held.session))
     }
@@ -318,30 +329,30 @@ impl LeasedItems {
     }
 
     /// The queue answered what was settled under `token`.
-    pub fn settled(&mut self, item: ItemId, token: u64) -> Answered {
+    pub fn settled(&mut self, item: ItemId, token: u64) -> SettleAck {
         let Some(held) = self.items.get(&item) else {
-            return Answered::Over;
+            return SettleAck::Over;
         };
         if held.token == token {
             self.drop_item(item);
-            return Answered::Over;
+            return SettleAck::Over;
         }
-        if token < held.first && !planted(Bug::EndsNextAttempt) {
-            return Answered::Earlier;
+        if token < held.first_token && !planted(Bug::EndsNextAttempt) {
+            return SettleAck::Stale;
         }
         match held.stage {
-            Stage::Settling => Answered::Again {
+            Stage::Settling => SettleAck::Regranted {
                 token: held.token,
                 session: held.session,
             },
-            _ => Answered::Over,
+            _ => SettleAck::Over,
         }
     }
 
     /// It is no longer ours: its credit is free again.
     pub fn drop_item(&mut self, item: ItemId) -> Option<LeasedItem> {
         let held = self.items.remove(&item)?;
-        self.remember(item, held.token);
+        self.record_finished(item, held.token);
         if held.link != 0 {
             let (items, bytes) = self.freed.entry(held.link).or_default();
             *items += 1;
@@ -350,18 +361,18 @@ impl LeasedItems {
         Some(held)
     }
 
-    fn remember(&mut self, item: ItemId, token: u64) {
+    fn record_finished(&mut self, item: ItemId, token: u64) {
         if planted(Bug::ForgetsGrants) {
             return;
         }
-        let over = self.over.entry(item).or_default();
+        let over = self.finished.entry(item).or_default();
         *over = token.max(*over);
-        self.over_order.push_back((item, *over));
-        if self.over_order.len() > OVER_MAX
-            && let Some((oldest, token)) = self.over_order.pop_front()
-            && self.over.get(&oldest) == Some(&token)
+        self.finished_order.push_back((item, *over));
+        if self.finished_order.len() > FINISHED_GRANTS_MAX
+            && let Some((oldest, token)) = self.finished_order.pop_front()
+            && self.finished.get(&oldest) == Some(&token)
         {
-            self.over.remove(&oldest);
+            self.finished.remove(&oldest);
         }
     }
 
@@ -374,8 +385,8 @@ impl LeasedItems {
 
     /// Its attempt was stopped. Gives shard, token and lease session of the grant that must be handed back: after a revocation
     /// only one that came since.
-    pub fn give_up(&mut self, item: ItemId, stop: Stop) -> Option<(u32, u64, u64)> {
-        if stop == Stop::Revoked && self.items.get(&item)?.revoked {
+    pub fn give_up(&mut self, item: ItemId, stop: StopReason) -> Option<(u32, u64, u64)> {
+        if stop == StopReason::Revoked && self.items.get(&item)?.revoked {
             self.drop_item(item);
             return None;
         }
@@ -384,7 +395,7 @@ impl LeasedItems {
 
     /// A grant goes back that is not in hand. It may come once more before the queue has heard of that.
     pub fn refuse(&mut self, item: ItemId, token: u64) {
-        self.remember(item, token);
+        self.record_finished(item, token);
         self.released.insert(item, token);
     }
 
@@ -423,15 +434,15 @@ impl LeasedItems {
 
     /// All that have not passed their dot.
     pub fn before_dot(&self) -> Vec<ItemId> {
-        self.at(|stage| stage < Stage::PastDot)
+        self.items_in_stage(|stage| stage < Stage::PastDot)
     }
 
     /// All that have, and whose results are not known.
     pub fn in_doubt(&self) -> Vec<ItemId> {
-        self.at(|stage| stage == Stage::PastDot)
+        self.items_in_stage(|stage| stage == Stage::PastDot)
     }
 
-    fn at(&self, stage: impl Fn(Stage) -> bool) -> Vec<ItemId> {
+    fn items_in_stage(&self, stage: impl Fn(Stage) -> bool) -> Vec<ItemId> {
         let items = self.items.iter();
         items
             .filter(|(_, held)| stage(held.stage))

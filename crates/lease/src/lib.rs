@@ -32,24 +32,27 @@ mod withdraw;
 mod work;
 
 pub use item::ItemId;
-pub use leased::{Answered, FENCE, LeasedItem, LeasedItems, Stage, Stop, Take, weight};
+pub use leased::{
+    FENCE_TIMEOUT, HandoutOutcome, LeasedItem, LeasedItems, SettleAck, Stage, StopReason,
+    credit_bytes,
+};
 pub use parks::Lane;
-pub use pause::{Pause, Why};
+pub use pause::{Pause, PauseCause};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
 pub use work::any_delivered;
 
 use hints::{Hint, Hints};
-use lost::{Lost, OutageLogged};
+use lost::{LostSessions, OutageLogged};
 use planted::{Mutation as Bug, planted};
 use shard::Shard;
 
 /// How often a lease session is kept alive: three may be lost before the fence.
-pub const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Items in hand at most, over all shards: more than are in flight at full speed, few enough to hand back at leaving.
-pub const ITEMS_IN_HAND_MAX: u32 = 2_000;
+pub const LEASED_ITEMS_MAX: u32 = 2_000;
 /// Octets of bodies in hand at most, over all shards.
-pub const BYTES_IN_HAND_MAX: u64 = 64 * 1024 * 1024;
+pub const LEASED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// What the queue hands out of each lane of a destination until told otherwise (queue.proto).
 pub const WINDOW_DEFAULT: u32 = 20;
 /// How long a request to open waits for its answer, and a refused shard for its next try.
@@ -57,7 +60,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Destinations whose windows are remembered; those beyond keep the default.
 const WINDOWS_MAX: usize = 10_000;
 /// Destinations that may back off at once: the queue remembers no more of one delivery node either.
-const BUSY_MAX: usize = 100_000;
+const BACKOFFS_MAX: usize = 100_000;
 
 /// What the driver has to do.
 #[derive(Debug)]
@@ -67,9 +70,9 @@ pub enum Effect {
     /// Deliver this.
     Work(u32, Box<v1::Handout>),
     /// Settle this, which the journal knew of an item: the item is still ours, or some of its recipients have the mail.
-    Recalled(v1::SettleRequest),
+    SettleRecovered(v1::SettleRequest),
     /// The journal's item is no longer ours: forget it.
-    Forgotten(ItemId),
+    Forget(ItemId),
     /// A person wants the mail of these destinations tried now.
     TryNow(Vec<String>),
     /// Hand this grant back.
@@ -110,19 +113,19 @@ pub struct Leases {
     last_open: u64,
     nodes: u32,
     windows: HashMap<String, u32>,
-    busy: HashMap<String, (Instant, Pause)>,
-    /// When `busy` was last cleared of what is over.
+    backoffs: HashMap<String, (Instant, Pause)>,
+    /// When `backoffs` was last cleared of what is over.
     pruned: Option<Instant>,
     /// Items that only the journal knows, until the new lease session says whether it kept them.
-    recalled: HashMap<u32, Vec<(ItemId, v1::SettleRequest)>>,
+    recovered: HashMap<u32, Vec<(ItemId, v1::SettleRequest)>>,
     leaving: bool,
-    lost: Lost,
+    lost_sessions: LostSessions,
     /// The message that the previous process crashed on.
     crashed_on: Option<mail::Ulid>,
 }
 
 impl Leases {
-    /// Without shards: the topology brings them. `items_max`: items in hand at most, usually [`ITEMS_IN_HAND_MAX`].
+    /// Without shards: the topology brings them. `items_max`: items in hand at most, usually [`LEASED_ITEMS_MAX`].
     pub fn new(keepalive_every: Duration, items_max: u32) -> Leases {
         Leases {
             keepalive_every,
@@ -133,24 +136,24 @@ impl Leases {
             last_open: 0,
             nodes: 1,
             windows: HashMap::new(),
-            busy: HashMap::new(),
+            backoffs: HashMap::new(),
             pruned: None,
-            recalled: HashMap::new(),
+            recovered: HashMap::new(),
             leaving: false,
-            lost: Lost::default(),
+            lost_sessions: LostSessions::default(),
             crashed_on: None,
         }
     }
 
     /// The journal's results of this shard go before its first lease session.
-    pub fn settle_first(&mut self, shard: u32) {
-        self.shard(shard).first += 1;
+    pub fn add_recovered_result(&mut self, shard: u32) {
+        self.shard(shard).recovered_results += 1;
     }
 
     /// One of those results has its outcome.
-    pub fn settled_first(&mut self, shard: u32) {
+    pub fn recovered_result_settled(&mut self, shard: u32) {
         let shard = self.shard(shard);
-        shard.first = shard.first.saturating_sub(1);
+        shard.recovered_results = shard.recovered_results.saturating_sub(1);
     }
 
     /// Tells every shard, with its first lease session, which message crashed the previous process.
@@ -159,8 +162,8 @@ impl Leases {
     }
 
     /// The journal knows an item past its dot; it is in the hand as such.
-    pub fn recall(&mut self, shard: u32, item: ItemId, if_lost: v1::SettleRequest) {
-        self.recalled
+    pub fn add_recovered_item(&mut self, shard: u32, item: ItemId, if_lost: v1::SettleRequest) {
+        self.recovered
             .entry(shard)
             .or_default()
             .push((item, if_lost));
@@ -192,7 +195,7 @@ impl Leases {
         self.last_serial += 1;
         let share = (
             (self.items_max / self.nodes).max(1),
-            (BYTES_IN_HAND_MAX / u64::from(self.nodes)).max(1),
+            (LEASED_BYTES_MAX / u64::from(self.nodes)).max(1),
         );
         self.links.remove(address);
         let live: Vec<u64> = self.links.values().map(|link| link.serial).collect();
@@ -242,11 +245,11 @@ impl Leases {
     }
 
     /// This much of a stream's credit is free again.
-    fn returned(&mut self, serial: u64, items: u32, bytes: u64) {
+    fn return_credit(&mut self, serial: u64, items: u32, bytes: u64) {
         let most = self.items_max;
         if let Some(link) = self.links.values_mut().find(|link| link.serial == serial) {
             link.items = (link.items + items).min(most);
-            link.bytes = (link.bytes + bytes).min(BYTES_IN_HAND_MAX);
+            link.bytes = (link.bytes + bytes).min(LEASED_BYTES_MAX);
         }
     }
 
@@ -257,14 +260,14 @@ impl Leases {
             self.tick_shard(number, leased, now, out);
         }
         for (serial, (items, bytes)) in leased.take_freed() {
-            self.returned(serial, items, bytes);
+            self.return_credit(serial, items, bytes);
         }
-        self.prune_now_and_then(now);
+        self.prune_if_due(now);
         if self.leaving {
             return;
         }
         if self.ready() {
-            self.lost.whole_again(now);
+            self.lost_sessions.record_recovery(now);
         }
         for (address, link) in &mut self.links {
             // The first credit goes out with the first open lease session: until then nothing could be handed out.
@@ -285,7 +288,7 @@ impl Leases {
     }
 
     /// What came on the stream with this serial.
-    pub fn event(
+    pub fn handle_event(
         &mut self,
         serial: u64,
         event: v1::LeaseEvent,
@@ -298,8 +301,10 @@ impl Leases {
             return;
         }
         match event.what {
-            Some(Event::Handout(handout)) => self.handout(serial, id, handout, leased, out),
-            Some(Event::Opened(opened)) => self.opened(serial, id, &opened, leased, out),
+            Some(Event::Handout(handout)) => self.handle_handout(serial, id, handout, leased, out),
+            Some(Event::Opened(opened)) => {
+                self.handle_session_opened(serial, id, &opened, leased, out)
+            }
             Some(Event::KeptAlive(kept)) => {
                 let shard = &mut self.shards[id as usize];
                 if shard.session == Some(kept.session) {
@@ -312,17 +317,18 @@ impl Leases {
                     shard.unanswered.pop_front();
                     if sequence == kept.sequence {
                         let late = planted(Bug::ProvedByAnswer);
-                        leased.prove(id, kept.session, if late { now } else { sent });
+                        leased.confirm_session(id, kept.session, if late { now } else { sent });
                     }
                 }
             }
             Some(Event::Ended(ended)) => {
-                let told = self.told();
+                let told = self.outage_logged();
                 let shard = &mut self.shards[id as usize];
                 if shard.session == Some(ended.session) {
-                    self.lost.one(told, id, ended.session, &ended.reason, now);
+                    self.lost_sessions
+                        .record_loss(told, id, ended.session, &ended.reason, now);
                     metrics::counter!("postroad_lease_sessions_ended_total").increment(1);
-                    leased.end(id);
+                    leased.end_session(id);
                     shard.close();
                     shard.retry_at = Some(now + RETRY_AFTER);
                 }
@@ -332,7 +338,7 @@ impl Leases {
                     leased.revoke(item);
                 }
             }
-            Some(Event::StillWorking(asked)) => self.still_working(id, &asked, leased, out),
+            Some(Event::StillWorking(asked)) => self.handle_still_working(id, &asked, leased, out),
             Some(Event::Withdraw(asked)) => self.withdraw(id, &asked, leased, out),
             Some(Event::TryNow(asked)) => out.push(Effect::TryNow(asked.destinations)),
             Some(Event::NotLeader(_)) => {
@@ -369,7 +375,7 @@ impl Leases {
         told.max().unwrap_or_default().max(1)
     }
 
-    fn told(&self) -> OutageLogged {
+    fn outage_logged(&self) -> OutageLogged {
         match self.links.is_empty() {
             true => OutageLogged::Yes,
             false => OutageLogged::No,

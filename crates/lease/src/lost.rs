@@ -4,7 +4,7 @@ use std::time::Instant;
 
 /// What has ended since every shard had a lease session.
 #[derive(Debug, Default)]
-pub(super) struct Lost {
+pub(super) struct LostSessions {
     since: Option<Instant>,
     sessions: u32,
 }
@@ -18,18 +18,18 @@ pub(super) enum OutageLogged {
     No,
 }
 
-impl Lost {
+impl LostSessions {
     /// One more has ended. What it held is handed to whoever has the next one.
-    pub(super) fn one(
+    pub(super) fn record_loss(
         &mut self,
-        told: OutageLogged,
+        outage_logged: OutageLogged,
         shard: u32,
         session: u64,
         reason: &str,
         now: Instant,
     ) {
         self.sessions += 1;
-        if told == OutageLogged::Yes || self.since.is_some() {
+        if outage_logged == OutageLogged::Yes || self.since.is_some() {
             tracing::debug!(shard, session, reason, "a lease session ended too");
             return;
         }
@@ -44,7 +44,7 @@ impl Lost {
     }
 
     /// Every shard has one; how many had ended, where any had.
-    pub(super) fn whole_again(&mut self, now: Instant) -> Option<u32> {
+    pub(super) fn record_recovery(&mut self, now: Instant) -> Option<u32> {
         let sessions = std::mem::take(&mut self.sessions);
         let since = self.since.take()?;
         tracing::info!(
@@ -61,13 +61,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_that_end_together_are_told_together() {
-        let (mut lost, now) = (Lost::default(), crate::leased::tests::now());
-        assert_eq!(lost.whole_again(now), None);
-        (0..16).for_each(|shard| lost.one(OutageLogged::No, shard, 1, "restart", now));
-        assert_eq!(lost.whole_again(now), Some(16));
-        assert_eq!(lost.whole_again(now), None);
-        (0..16).for_each(|shard| lost.one(OutageLogged::Yes, shard, 1, "outage", now));
-        assert_eq!(lost.whole_again(now), None);
+    fn simultaneous_session_losses_are_logged_once() {
+        let (mut lost, now) = (LostSessions::default(), crate::leased::tests::now());
+        assert_eq!(lost.record_recovery(now), None);
+        (0..16).for_each(|shard| lost.record_loss(OutageLogged::No, shard, 1, "restart", now));
+        assert_eq!(lost.record_recovery(now), Some(16));
+        assert_eq!(lost.record_recovery(now), None);
+        (0..16).for_each(|shard| lost.record_loss(OutageLogged::Yes, shard, 1, "outage", now));
+        assert_eq!(lost.record_recovery(now), None);
     }
 }

@@ -12,11 +12,11 @@ use crate::Pause;
 use crate::hints::Hint;
 
 /// Lanes whose parks may wait for room on one stream: the queue keeps no more of one lease session either.
-pub(super) const UNTOLD_PARKS_MAX: usize = 100_000;
+pub(super) const PENDING_PARKS_MAX: usize = 100_000;
 
 /// The same together with wakes. A park that is left out costs a handout, but a wake that is left out leaves mail waiting until
 /// the park ends, so there is room for the wake of each.
-const UNTOLD_MAX: usize = 2 * UNTOLD_PARKS_MAX;
+const PENDING_LANE_HINTS_MAX: usize = 2 * PENDING_PARKS_MAX;
 
 /// One tenant's mail of one class for one destination, on one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -33,8 +33,8 @@ pub struct Lane {
 
 impl Lane {
     /// What the queue is told.
-    pub(super) fn word(&self, pause: Option<Pause>) -> v1::DestinationBusy {
-        let ms = pause.as_ref().map_or(0, |pause| pause.time.as_millis());
+    pub(super) fn to_busy_hint(&self, pause: Option<Pause>) -> v1::DestinationBusy {
+        let ms = pause.as_ref().map_or(0, |pause| pause.duration.as_millis());
         v1::DestinationBusy {
             destination: self.destination.to_string(),
             for_ms: u32::try_from(ms).unwrap_or(u32::MAX),
@@ -59,8 +59,8 @@ impl Leases {
             return;
         };
         let max = match pause {
-            Some(_) => UNTOLD_PARKS_MAX,
-            None => UNTOLD_MAX,
+            Some(_) => PENDING_PARKS_MAX,
+            None => PENDING_LANE_HINTS_MAX,
         };
         if link.parks.len() < max || link.parks.contains_key(&lane) {
             link.parks.insert(lane.clone(), pause);

@@ -7,18 +7,18 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pause {
     /// How long, from the moment when it was said.
-    pub time: Duration,
+    pub duration: Duration,
     /// For whom only the cause counts.
-    pub why: Why,
+    pub cause: PauseCause,
     /// The same for people: what its hosts said, or what happened.
     pub text: Arc<str>,
 }
 
 /// Why a next hop is left alone. A person who mended the cause may end the pause, unless the next hop asked for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum PauseCause {
     /// No host can be reached.
-    Unreached,
+    Unreachable,
     /// It refuses us as we are set up, or ends connections.
     Refused,
     /// It said "later" itself: it is left alone until then.

@@ -26,7 +26,7 @@ pub(super) struct Shard {
     pub(super) last_keepalive: Option<Instant>,
     pub(super) unanswered: VecDeque<(u64, Instant)>,
     /// Results of the journal that must reach the queue before a lease session is opened.
-    pub(super) first: usize,
+    pub(super) recovered_results: usize,
     /// Delivery nodes that share its work, as its leader last said; 0: it has not.
     pub(super) delivery_nodes: u32,
     /// This process has had a lease session here.
@@ -42,17 +42,18 @@ impl Leases {
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
-        let (id, leaving, told) = (number as u32, self.leaving, self.told());
+        let (id, leaving, outage_logged) = (number as u32, self.leaving, self.outage_logged());
         let keepalive_every = self.keepalive_every;
         let shard = &mut self.shards[number];
         if let Some(session) = shard
             .session
-            .filter(|session| leased.live(id, now) != Some(*session))
+            .filter(|session| leased.live_session(id, now) != Some(*session))
         {
             let reason = "the shard's leader has not answered for 20 s";
-            self.lost.one(told, id, session, reason, now);
+            self.lost_sessions
+                .record_loss(outage_logged, id, session, reason, now);
             metrics::counter!("postroad_lease_sessions_fenced_total").increment(1);
-            leased.end(id);
+            leased.end_session(id);
             shard.close();
         }
         if shard
@@ -71,7 +72,7 @@ impl Leases {
         let address = shard.leader.clone().unwrap_or_default();
         let waits = shard.retry_at.is_some_and(|at| now < at);
         match (shard.session, shard.link == Some(link.serial)) {
-            (None, false) if leaving || waits || shard.first > 0 => {}
+            (None, false) if leaving || waits || shard.recovered_results > 0 => {}
             (None, false) => {
                 self.last_open += 1;
                 let crashed_on = self.crashed_on.filter(|_| !shard.was_open);
@@ -97,7 +98,7 @@ impl Leases {
                 let serial = link.serial;
                 shard.link = Some(serial);
                 out.push(Effect::Send(address, shard.keepalive(id, session, now)));
-                self.repeat_busy(serial);
+                self.resend_backoffs(serial);
             }
             (Some(session), true) => {
                 if shard

@@ -18,7 +18,7 @@ pub struct SignatureScope {
 
 impl SignatureScope {
     /// The scope of a handout of `message`.
-    pub fn of(message: Ulid, handout: &v1::Handout) -> SignatureScope {
+    pub fn for_handout(message: Ulid, handout: &v1::Handout) -> SignatureScope {
         let facts = handout.message.as_ref();
         let mut scope = SignatureScope {
             message,
@@ -37,15 +37,15 @@ impl SignatureScope {
 }
 
 /// Header fields that no signature covers, because the next hop writes them itself.
-pub type Rewritten = Arc<[Arc<str>]>;
+pub type RewrittenFields = Arc<[Arc<str>]>;
 
-/// The signatures of one scope. A signed message is converted alike for all next hops, so its forms differ only in [`Rewritten`].
+/// The signatures of one scope. A signed message is converted alike for all next hops, so its forms differ only in [`RewrittenFields`].
 #[derive(Debug, Default)]
-pub struct SignatureForms<T>(Vec<(Rewritten, Arc<T>)>);
+pub struct SignatureForms<T>(Vec<(RewrittenFields, Arc<T>)>);
 
 impl<T: Default> SignatureForms<T> {
     /// The slot for the signature that leaves these fields out, created on first use.
-    pub fn without(&mut self, rewritten: &Rewritten) -> Arc<T> {
+    pub fn slot_excluding(&mut self, rewritten: &RewrittenFields) -> Arc<T> {
         let any = planted(Bug::SignatureOfAnyForm);
         if let Some((_, known)) = self.0.iter().find(|(fields, _)| fields == rewritten || any) {
             return known.clone();

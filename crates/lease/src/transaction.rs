@@ -6,13 +6,13 @@
 use proto::v1;
 
 use crate::planted::{Mutation as Bug, planted};
-use crate::{Stop, any_delivered};
+use crate::{StopReason, any_delivered};
 
 /// How a transaction ended for its item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum TransactionEnd {
     /// Before the final dot, because this node may not send the item any more.
-    Stopped(Stop),
+    Stopped(StopReason),
     /// Before the final dot, for a trouble of this node's own.
     Aborted,
     /// The connection is gone and the message was not looked at: another connection may serve the item.
@@ -26,32 +26,34 @@ pub enum Ended {
 
 /// What follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Follows {
+pub enum NextStep {
     /// The item goes back to the queue as if it had never been tried.
-    GiveBack(Stop),
+    Release(StopReason),
     /// It waits for another connection.
     Reconnect,
     /// Another transaction over the same connection, for those who have no final result (see [`crate::outcomes::after_transaction`]).
-    Transact,
+    NextTransaction,
     /// The next host is asked, for those who may still be taken.
-    AskNextHost,
+    TryNextHost,
     /// The results go to the queue.
     Settle,
 }
 
 /// Decides by the results of this attempt so far, `results`: of every recipient, those of earlier transactions included.
-pub fn follows(ended: Ended, results: &[v1::RecipientResult]) -> Follows {
-    let untouched = !somebody_may_have_it(results) || planted(Bug::PartHandedBack);
+pub fn next_step(ended: TransactionEnd, results: &[v1::RecipientResult]) -> NextStep {
+    let untouched = !any_possibly_delivered(results) || planted(Bug::PartHandedBack);
     match ended {
-        Ended::Stopped(stop) if untouched => Follows::GiveBack(stop),
+        TransactionEnd::Stopped(stop) if untouched => NextStep::Release(stop),
         // The success counts, whosever the item is now; what is late of the rest the queue refuses.
-        Ended::Stopped(_) | Ended::Aborted => Follows::Settle,
-        Ended::Lost if untouched => Follows::Reconnect,
-        Ended::Answered { more: true } => Follows::Transact,
-        Ended::Lost | Ended::Answered { more: false } => match next_host_may_take(results) {
-            true => Follows::AskNextHost,
-            false => Follows::Settle,
-        },
+        TransactionEnd::Stopped(_) | TransactionEnd::Aborted => NextStep::Settle,
+        TransactionEnd::Lost if untouched => NextStep::Reconnect,
+        TransactionEnd::Answered { more: true } => NextStep::NextTransaction,
+        TransactionEnd::Lost | TransactionEnd::Answered { more: false } => {
+            match should_try_next_host(results) {
+                true => NextStep::TryNextHost,
+                false => NextStep::Settle,
+            }
+        }
     }
 }
 
@@ -59,22 +61,22 @@ pub fn follows(ended: Ended, results: &[v1::RecipientResult]) -> Follows {
 /// attempt, "in order until a delivery attempt succeeds" (RFC 5321 section 5.1). Where a recipient was taken the attempt
 /// has succeeded; the others wait for their next one, for what is delivered must not hang on a conversation with a second
 /// host.
-pub fn next_host_may_take(results: &[v1::RecipientResult]) -> bool {
-    results.iter().any(may_be_taken) && !somebody_may_have_it(results)
+pub fn should_try_next_host(results: &[v1::RecipientResult]) -> bool {
+    results.iter().any(is_retryable_on_next_host) && !any_possibly_delivered(results)
 }
 
 /// It said "not now", whatever it was about: a greylist, a full disk, a sick database are that host's own. Or this node
 /// itself saw from what the host offers that it cannot take the message.
-pub fn may_be_taken(result: &v1::RecipientResult) -> bool {
-    result.verdict() == v1::Verdict::Deferred || is_our_refusal(result)
+pub fn is_retryable_on_next_host(result: &v1::RecipientResult) -> bool {
+    result.verdict() == v1::Verdict::Deferred || is_local_rejection(result)
 }
 
 /// The host was not asked: it lacks what the message needs. The attempt fails for that only if all hosts lack it.
-pub fn is_our_refusal(result: &v1::RecipientResult) -> bool {
+pub fn is_local_rejection(result: &v1::RecipientResult) -> bool {
     result.verdict() == v1::Verdict::Failed && result.code == 0 && !result.suppressed
 }
 
-fn somebody_may_have_it(results: &[v1::RecipientResult]) -> bool {
+fn any_possibly_delivered(results: &[v1::RecipientResult]) -> bool {
     any_delivered(results) || results.iter().any(|result| result.ambiguous)
 }
 
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_may_have_is_neither_handed_back_nor_sent_again() {
+    fn possibly_delivered_item_is_not_released_or_resent() {
         let (later, taken) = (
             result(v1::Verdict::Deferred, 451),
             result(v1::Verdict::Delivered, 250),
@@ -101,30 +103,38 @@ mod tests {
             ambiguous: true,
             ..result(v1::Verdict::Deferred, 0)
         };
-        let stopped = Ended::Stopped(Stop::Fenced);
-        let answered = Ended::Answered { more: false };
+        let stopped = TransactionEnd::Stopped(StopReason::Fenced);
+        let answered = TransactionEnd::Answered { more: false };
         let open = [later.clone(), later.clone()];
-        assert_eq!(follows(stopped, &open), Follows::GiveBack(Stop::Fenced));
-        assert_eq!(follows(Ended::Lost, &open), Follows::Reconnect);
-        assert_eq!(follows(answered, &open), Follows::AskNextHost);
-        assert_eq!(follows(Ended::Aborted, &open), Follows::Settle);
+        assert_eq!(
+            next_step(stopped, &open),
+            NextStep::Release(StopReason::Fenced)
+        );
+        assert_eq!(next_step(TransactionEnd::Lost, &open), NextStep::Reconnect);
+        assert_eq!(next_step(answered, &open), NextStep::TryNextHost);
+        assert_eq!(next_step(TransactionEnd::Aborted, &open), NextStep::Settle);
         for has_it in [taken, in_doubt] {
             let part = [later.clone(), has_it];
-            for ended in [stopped, Ended::Aborted, Ended::Lost, answered] {
-                assert_eq!(follows(ended, &part), Follows::Settle, "{ended:?}");
+            for ended in [
+                stopped,
+                TransactionEnd::Aborted,
+                TransactionEnd::Lost,
+                answered,
+            ] {
+                assert_eq!(next_step(ended, &part), NextStep::Settle, "{ended:?}");
             }
-            let more = Ended::Answered { more: true };
-            assert_eq!(follows(more, &part), Follows::Transact);
+            let more = TransactionEnd::Answered { more: true };
+            assert_eq!(next_step(more, &part), NextStep::NextTransaction);
         }
     }
 
     #[test]
-    fn a_refusal_of_our_own_is_not_the_last_word_of_all_hosts() {
-        let answered = Ended::Answered { more: false };
+    fn local_rejection_tries_next_host() {
+        let answered = TransactionEnd::Answered { more: false };
         let ours = result(v1::Verdict::Failed, 0);
-        assert_eq!(follows(answered, &[ours]), Follows::AskNextHost);
+        assert_eq!(next_step(answered, &[ours]), NextStep::TryNextHost);
         let theirs = result(v1::Verdict::Failed, 550);
-        assert_eq!(follows(answered, &[theirs]), Follows::Settle);
+        assert_eq!(next_step(answered, &[theirs]), NextStep::Settle);
     }
 
     #[test]
@@ -134,6 +144,6 @@ mod tests {
             suppressed: true,
             ..Default::default()
         };
-        assert!(!next_host_may_take(&[suppressed]));
+        assert!(!should_try_next_host(&[suppressed]));
     }
 }

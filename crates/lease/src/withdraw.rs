@@ -28,14 +28,14 @@ impl Leases {
     pub(super) fn withdraw(
         &self,
         shard: u32,
-        asked: &v1::Withdraw,
+        request: &v1::Withdraw,
         leased: &mut LeasedItems,
         out: &mut Vec<Effect>,
     ) {
-        let Some(item) = ItemId::from_wire(asked.item.as_ref()) else {
+        let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
             return;
         };
-        let (token, session) = (asked.token, self.shards[shard as usize].session);
+        let (token, session) = (request.token, self.shards[shard as usize].session);
         match (leased.items.get_mut(&item), session) {
             (Some(held), _) if held.token >= token || held.stage < Stage::Settling => {
                 held.withdrawn = true;

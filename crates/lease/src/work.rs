@@ -6,10 +6,10 @@ use v1::lease_request::What as Request;
 use super::planted::{Mutation as Bug, planted};
 use super::{Effect, Leases};
 use crate::ItemId;
-use crate::leased::{LeasedItems, Take};
+use crate::leased::{HandoutOutcome, LeasedItems};
 
 impl Leases {
-    pub(super) fn handout(
+    pub(super) fn handle_handout(
         &mut self,
         serial: u64,
         id: u32,
@@ -17,7 +17,7 @@ impl Leases {
         leased: &mut LeasedItems,
         out: &mut Vec<Effect>,
     ) {
-        let bytes = crate::leased::weight(&handout);
+        let bytes = crate::leased::credit_bytes(&handout);
         let shard = &self.shards[id as usize];
         let Some(item) = ItemId::from_wire(handout.item.as_ref()) else {
             return;
@@ -25,12 +25,12 @@ impl Leases {
         if shard.link != Some(serial) {
             // Its sender does not lead the shard any more, and may not know yet: stopped for a while, it hands out what
             // its successor has given and settled long ago. What of it still holds, the successor hands out again.
-            self.returned(serial, 1, bytes);
+            self.return_credit(serial, 1, bytes);
             return;
         }
         if shard.session != Some(handout.session) {
             // Granted under a lease session that died here meanwhile.
-            self.returned(serial, 1, bytes);
+            self.return_credit(serial, 1, bytes);
             leased.refuse(item, handout.token);
             out.push(Effect::Release {
                 shard: id,
@@ -40,11 +40,11 @@ impl Leases {
             });
             return;
         }
-        match leased.take(item, id, serial, &handout) {
-            Take::New => out.push(Effect::Work(id, Box::new(handout))),
-            Take::Known => self.returned(serial, 1, bytes),
-            Take::Refused => {
-                self.returned(serial, 1, bytes);
+        match leased.accept_handout(item, id, serial, &handout) {
+            HandoutOutcome::New => out.push(Effect::Work(id, Box::new(handout))),
+            HandoutOutcome::Known => self.return_credit(serial, 1, bytes),
+            HandoutOutcome::Refused => {
+                self.return_credit(serial, 1, bytes);
                 leased.refuse(item, handout.token);
                 out.push(Effect::Release {
                     shard: id,
@@ -56,7 +56,7 @@ impl Leases {
         }
     }
 
-    pub(super) fn opened(
+    pub(super) fn handle_session_opened(
         &mut self,
         serial: u64,
         id: u32,
@@ -65,7 +65,8 @@ impl Leases {
         out: &mut Vec<Effect>,
     ) {
         let shard = &mut self.shards[id as usize];
-        let (Some((sequence, asked)), true) = (shard.opening, shard.link == Some(serial)) else {
+        let (Some((sequence, requested_at)), true) = (shard.opening, shard.link == Some(serial))
+        else {
             return;
         };
         if sequence != opened.sequence && !planted(Bug::AnyOpen) {
@@ -75,16 +76,16 @@ impl Leases {
         shard.was_open = true;
         shard.session = Some(opened.session);
         shard.delivery_nodes = opened.delivery_nodes;
-        shard.last_keepalive = Some(asked);
-        leased.open(id, opened.session, asked);
-        self.repeat_busy(serial);
+        shard.last_keepalive = Some(requested_at);
+        leased.open_session(id, opened.session, requested_at);
+        self.resend_backoffs(serial);
         tracing::debug!(
             shard = id,
             session = opened.session,
             kept = opened.kept.len(),
             "lease session opened"
         );
-        let mut recalled = self.recalled.remove(&id).unwrap_or_default();
+        let mut recalled = self.recovered.remove(&id).unwrap_or_default();
         for kept in &opened.kept {
             let Some(item) = ItemId::from_wire(kept.item.as_ref()) else {
                 continue;
@@ -93,7 +94,7 @@ impl Leases {
             if let Some(at) = recalled.iter().position(|(known, _)| *known == item) {
                 let (_, if_lost) = recalled.swap_remove(at);
                 leased.begin_settle(item, any_delivered(&if_lost.results));
-                out.push(Effect::Recalled(v1::SettleRequest {
+                out.push(Effect::SettleRecovered(v1::SettleRequest {
                     token: kept.token,
                     session: opened.session,
                     ..if_lost
@@ -113,17 +114,17 @@ impl Leases {
             // A success counts whoever has the item now; what it says of the others the queue refuses as late.
             if any_delivered(&if_lost.results) {
                 leased.begin_settle(item, true);
-                out.push(Effect::Recalled(if_lost));
+                out.push(Effect::SettleRecovered(if_lost));
             } else {
-                out.push(Effect::Forgotten(item));
+                out.push(Effect::Forget(item));
             }
         }
     }
 
-    pub(super) fn still_working(
+    pub(super) fn handle_still_working(
         &mut self,
         id: u32,
-        asked: &v1::StillWorking,
+        probe: &v1::StillWorking,
         leased: &mut LeasedItems,
         out: &mut Vec<Effect>,
     ) {
@@ -131,15 +132,15 @@ impl Leases {
         let (Some(session), Some(address)) = (shard.session, shard.leader.clone()) else {
             return;
         };
-        let Some(item) = ItemId::from_wire(asked.item.as_ref()) else {
+        let Some(item) = ItemId::from_wire(probe.item.as_ref()) else {
             return;
         };
-        match leased.get(item).filter(|held| held.token == asked.token) {
+        match leased.get(item).filter(|held| held.token == probe.token) {
             Some(held) => {
                 let past_dot = held.stage >= crate::leased::Stage::PastDot;
                 let items = vec![v1::HeldItem {
                     item: Some(item.to_wire()),
-                    token: asked.token,
+                    token: probe.token,
                     past_dot,
                 }];
                 out.push(Effect::Send(
@@ -152,11 +153,11 @@ impl Leases {
                 ));
             }
             None => {
-                leased.refuse(item, asked.token);
+                leased.refuse(item, probe.token);
                 out.push(Effect::Release {
                     shard: id,
                     item,
-                    token: asked.token,
+                    token: probe.token,
                     session,
                 });
             }

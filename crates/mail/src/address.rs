@@ -65,18 +65,22 @@ impl Mailbox {
             host: Host::parse(host)?,
         };
         // U-labels grow when they become A-labels.
-        match mailbox.octets() > MAILBOX_BYTES_MAX {
+        match mailbox.byte_len() > MAILBOX_BYTES_MAX {
             true => Err(AddressError::TooLong),
             false => Ok(mailbox),
         }
     }
 
     /// What RCPT may name: a mailbox, or `Postmaster` alone, which is ours (RFC 5321 4.1.1.3, 4.5.1).
-    pub fn parse_recipient(text: &str, utf8: bool, ours: &Host) -> Result<Mailbox, AddressError> {
+    pub fn parse_recipient(
+        text: &str,
+        utf8: bool,
+        local_host: &Host,
+    ) -> Result<Mailbox, AddressError> {
         match text.eq_ignore_ascii_case("postmaster") {
             true => Ok(Mailbox {
                 local: "postmaster".into(),
-                host: ours.clone(),
+                host: local_host.clone(),
             }),
             false => Mailbox::parse(text, utf8),
         }
@@ -93,7 +97,7 @@ impl Mailbox {
     }
 
     /// The length of `local@host` as it is printed.
-    pub fn octets(&self) -> usize {
+    pub fn byte_len(&self) -> usize {
         let host = match &self.host {
             Host::Domain(domain) => domain.as_str().len(),
             Host::Literal(_) => self.host.to_string().len(),
@@ -260,11 +264,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn length_and_text_are_those_of_the_printed_address() {
+    fn length_and_string_match_display() {
         for text in ["a@Example.org.", "\"ü b\"@bücher.example", "a@[IPv6:::1]"] {
             let mailbox = Mailbox::parse(text, true).unwrap();
             assert_eq!(String::from(&mailbox), mailbox.to_string());
-            assert_eq!(mailbox.octets(), mailbox.to_string().len());
+            assert_eq!(mailbox.byte_len(), mailbox.to_string().len());
         }
     }
 
@@ -276,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn quoted_local_parts_lose_quotes_that_they_do_not_need() {
+    fn unnecessary_quotes_are_removed() {
         assert_eq!(printed("\"a.b\"@Example.ORG"), "a.b@example.org");
         assert_eq!(printed("\"a b\"@example.org"), "\"a b\"@example.org");
         assert_eq!(printed("\"\\a\\\"\"@example.org"), "\"a\\\"\"@example.org");
@@ -317,7 +321,7 @@ mod tests {
 
     /// They were refused, and other servers take them.
     #[test]
-    fn addresses_that_people_have_are_taken_though_no_rule_allows_them() {
+    fn accepts_common_nonstandard_addresses() {
         for (text, expected) in [
             ("a..b@example.com", "a..b@example.com"),
             ("a.@example.com", "a.@example.com"),
@@ -347,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn literals_name_destinations_with_their_brackets() {
+    fn literal_destinations_keep_brackets() {
         assert_eq!(printed("a@[192.0.2.1]"), "a@[192.0.2.1]");
         assert_eq!(printed("a@[ipv6:2001:DB8:0::1]"), "a@[IPv6:2001:db8::1]");
         assert_eq!(
@@ -360,9 +364,9 @@ mod tests {
     }
 
     #[test]
-    fn postmaster_alone_is_ours_and_only_in_rcpt() {
-        let ours = Host::parse("mx.example.org").unwrap();
-        let mailbox = Mailbox::parse_recipient("PostMaster", false, &ours).unwrap();
+    fn bare_postmaster_is_local_and_only_valid_in_rcpt() {
+        let local_host = Host::parse("mx.example.org").unwrap();
+        let mailbox = Mailbox::parse_recipient("PostMaster", false, &local_host).unwrap();
         assert_eq!(mailbox.to_string(), "postmaster@mx.example.org");
         assert_eq!(
             Mailbox::parse("postmaster", false),
@@ -371,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_hold_at_the_octet() {
+    fn length_limits_are_exact() {
         let local = |n: usize| format!("{}@example.org", "a".repeat(n));
         // Return paths that hold the recipient are longer than the 64 that RFC 5321 4.5.3.1.1 makes everybody take.
         assert!(Mailbox::parse(&local(254 - 12), false).is_ok());

@@ -8,22 +8,22 @@ use crate::header::field_name;
 use crate::{Domain, Mailbox};
 
 /// Where characters that mean something stand while they are in quotes and mean nothing: nobody writes in this private area of Unicode.
-const QUOTED: u32 = 0xF_0000;
+const MASK_BASE: u32 = 0xF_0000;
 
 /// The address of each author that a header block names, in all its From fields; `None` stands for a From without an address, and for
 /// what cannot be one.
 ///
 /// Programs that show mail read a malformed field in one way or another, so each address that one of them may show is given.
-pub fn of_header(block: &[u8]) -> Vec<Option<Mailbox>> {
+pub fn from_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
     let mut fields: Vec<Vec<u8>> = Vec::new();
     let mut is_from = false;
-    for line in block.split_inclusive(|octet| *octet == b'\n') {
+    for line in block.split_inclusive(|byte| *byte == b'\n') {
         let mut value = line;
         if !matches!(line.first(), Some(b' ' | b'\t')) {
             let name = field_name(line).filter(|name| name.eq_ignore_ascii_case(b"from"));
             is_from = name.is_some();
             if is_from {
-                let colon = line.iter().position(|octet| *octet == b':');
+                let colon = line.iter().position(|byte| *byte == b':');
                 value = &line[colon.map_or(0, |colon| colon + 1)..];
                 fields.push(Vec::new());
             }
@@ -41,31 +41,31 @@ pub fn of_header(block: &[u8]) -> Vec<Option<Mailbox>> {
 
 /// Each address in an address list; `None` stands for one that is not valid.
 fn addresses(value: &[u8]) -> Vec<Option<Mailbox>> {
-    let text = plain(value);
+    let text = normalize(value);
     let mut found = Vec::new();
     for mailbox in mailboxes(&text) {
         let mut all = bracketed(mailbox).peekable();
         if all.peek().is_none() {
-            read(mailbox, &mut found);
+            collect_addresses(mailbox, &mut found);
         }
         // A route or a scheme before the address: `<@relay.example:a@shop.example>`, `<mailto:a@shop.example>`.
         all.for_each(|text| match text.rsplit_once(':') {
-            Some((_, address)) if address.contains('@') => read(address, &mut found),
-            _ => read(text, &mut found),
+            Some((_, address)) if address.contains('@') => collect_addresses(address, &mut found),
+            _ => collect_addresses(text, &mut found),
         });
     }
     found
 }
 
 /// Reads all addresses of a text in which no sign has a meaning but `@`.
-fn read(text: &str, found: &mut Vec<Option<Mailbox>>) {
+fn collect_addresses(text: &str, found: &mut Vec<Option<Mailbox>>) {
     let parts: Vec<&str> = text.split('@').collect();
     for two in parts.windows(2) {
         let signs = ['<', '>', '"', '\''];
         let local = two[0].split_whitespace().next_back().unwrap_or_default();
         let domain = two[1].split_whitespace().next().unwrap_or_default();
         let (local, domain) = (local.trim_start_matches(signs), domain.trim_matches(signs));
-        let address = format!("{}@{domain}", unhidden(local));
+        let address = format!("{}@{domain}", unmask_local_part(local));
         let address = Mailbox::parse(&address, true).ok();
         found.push(address.filter(|_| !has_encoded_word(local)));
     }
@@ -78,14 +78,14 @@ fn has_encoded_word(text: &str) -> bool {
 }
 
 /// A local part as it was written, in quotes if a part of it was.
-fn unhidden(local: &str) -> String {
-    let is_hidden = |c: char| (QUOTED..QUOTED + 0x80).contains(&u32::from(c));
+fn unmask_local_part(local: &str) -> String {
+    let is_hidden = |c: char| (MASK_BASE..MASK_BASE + 0x80).contains(&u32::from(c));
     if !local.contains(is_hidden) {
         return local.into();
     }
     let mut text = String::from("\"");
     for c in local.chars() {
-        match char::from_u32(u32::from(c).wrapping_sub(QUOTED)) {
+        match char::from_u32(u32::from(c).wrapping_sub(MASK_BASE)) {
             Some(quoted) if is_hidden(c) => text.extend(['\\', quoted]),
             _ => text.push(c),
         }
@@ -98,29 +98,29 @@ fn unhidden(local: &str) -> String {
 ///
 /// Text that is no address belongs to a name: `Shop, Inc. <a@shop.example>` has one address, although the comma should stand in quotes.
 pub fn domains(value: &[u8]) -> Vec<Option<String>> {
-    let text = plain(value);
+    let text = normalize(value);
     mailboxes(&text).into_iter().filter_map(domain).collect()
 }
 
 /// On one line, without comments and without any sign that means nothing because it is quoted.
-fn plain(value: &[u8]) -> String {
-    without_quotations(&String::from_utf8_lossy(value).replace(['\r', '\n'], ""))
+fn normalize(value: &[u8]) -> String {
+    strip_comments_and_mask_quotes(&String::from_utf8_lossy(value).replace(['\r', '\n'], ""))
 }
 
 /// Without comments, and with what stands in quotes hidden. What is not closed is no comment and no quoted string.
-fn without_quotations(text: &str) -> String {
+fn strip_comments_and_mask_quotes(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let (mut comments, mut quotes) = (true, true);
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
         let end = match first {
             '(' if comments => {
-                let end = closed(rest, '(', ')');
+                let end = find_closing_delimiter(rest, '(', ')');
                 comments = end.is_some();
                 end
             }
             '"' if quotes => {
-                let end = closed(rest, '"', '"');
+                let end = find_closing_delimiter(rest, '"', '"');
                 quotes = end.is_some();
                 end
             }
@@ -128,7 +128,7 @@ fn without_quotations(text: &str) -> String {
         };
         match (first, end) {
             ('(', Some(_)) => out.push(' '),
-            (_, Some(end)) => hide(&rest[1..end - 1], &mut out),
+            (_, Some(end)) => mask_quoted(&rest[1..end - 1], &mut out),
             (first, None) => out.push(first),
         }
         rest = &rest[end.unwrap_or(first.len_utf8())..];
@@ -137,7 +137,7 @@ fn without_quotations(text: &str) -> String {
 }
 
 /// Writes the text of a quoted string so that no sign of it means anything.
-fn hide(quoted: &str, out: &mut String) {
+fn mask_quoted(quoted: &str, out: &mut String) {
     let mut escaped = false;
     for c in quoted.chars() {
         if !escaped && c == '\\' {
@@ -145,13 +145,13 @@ fn hide(quoted: &str, out: &mut String) {
             continue;
         }
         escaped = false;
-        let hidden = char::from_u32(QUOTED + u32::from(c)).filter(|_| c.is_ascii());
+        let hidden = char::from_u32(MASK_BASE + u32::from(c)).filter(|_| c.is_ascii());
         out.push(hidden.filter(|_| !c.is_ascii_alphanumeric()).unwrap_or(c));
     }
 }
 
 /// Behind the sign that closes what `text` opens. Comments stand in comments, and a backslash takes the meaning of what follows it.
-fn closed(text: &str, opens: char, closes: char) -> Option<usize> {
+fn find_closing_delimiter(text: &str, opens: char, closes: char) -> Option<usize> {
     let (mut depth, mut quoted) = (0_usize, false);
     for (at, c) in text.char_indices() {
         if std::mem::take(&mut quoted) {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_is_found_however_it_is_written() {
+    fn finds_single_address_in_any_syntax() {
         for value in [
             "a@shop.example",
             " <a@Shop.Example.>\r\n",
@@ -249,7 +249,7 @@ mod tests {
             "<> a@shop.example",
         ] {
             assert_eq!(found(value), [Some("shop.example".into())], "{value}");
-            let author = of_header(format!("From: {value}\r\n").as_bytes());
+            let author = from_addresses(format!("From: {value}\r\n").as_bytes());
             let [Some(author)] = &author[..] else {
                 panic!("{value}: {author:?}");
             };
@@ -281,9 +281,9 @@ mod tests {
     }
 
     #[test]
-    fn each_address_that_a_reader_may_see_is_an_author() {
+    fn every_displayable_address_is_an_author() {
         let authors = |header: &str| -> Vec<String> {
-            let found = of_header(header.replace('|', "\r\n").as_bytes());
+            let found = from_addresses(header.replace('|', "\r\n").as_bytes());
             let texts = found.into_iter().map(|one| one.map(|one| one.to_string()));
             texts.map(|one| one.unwrap_or("?".into())).collect()
         };
@@ -337,8 +337,8 @@ mod tests {
             let value = sign.repeat(250_000 / sign.len());
             let start = std::time::Instant::now();
             found(&value);
-            of_header(format!("From: {value}").as_bytes());
-            let _ = Authors::of_header(format!("From: {value}").as_bytes());
+            from_addresses(format!("From: {value}").as_bytes());
+            let _ = Authors::from_header(format!("From: {value}").as_bytes());
             let took = start.elapsed();
             assert!(took < std::time::Duration::from_secs(2), "{sign}: {took:?}");
         }
@@ -346,11 +346,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_is_too_strange(value in "[a@<>()\"\\\\,:;. \u{fc}]{0,60}") {
+        fn parsers_agree_and_never_panic(value in "[a@<>()\"\\\\,:;. \u{fc}]{0,60}") {
             found(&value);
-            of_header(format!("From: {value}").as_bytes());
+            from_addresses(format!("From: {value}").as_bytes());
             // What the strict reader accepts, the signer attributes to the same domains.
-            if let Ok(authors) = Authors::of_header(format!("From: {value}").as_bytes()) {
+            if let Ok(authors) = Authors::from_header(format!("From: {value}").as_bytes()) {
                 for domain in found(&value).into_iter().flatten() {
                     prop_assert!(authors.all().any(|one| one.destination().as_str() == domain));
                 }

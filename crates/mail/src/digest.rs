@@ -8,7 +8,7 @@ pub struct Digest(pub [u8; 16]);
 
 impl Digest {
     /// The digest of a whole body.
-    pub fn of(body: &[u8]) -> Digest {
+    pub fn compute(body: &[u8]) -> Digest {
         Digest(xxhash_rust::xxh3::xxh3_128(body).to_be_bytes())
     }
 
@@ -37,7 +37,7 @@ impl Digester {
 /// The first octets of a body: the fields that the relay added. They are known at the final dot only, when the content is stored
 /// already, so each part has a digest of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Head {
+pub struct HeadDigest {
     /// Octets.
     pub size: u32,
     /// Of these octets.
@@ -48,7 +48,7 @@ pub struct Head {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BodyDigest {
     /// `None`: the body has one part.
-    pub head: Option<Head>,
+    pub head: Option<HeadDigest>,
     /// Of what follows the head.
     pub content: Digest,
 }
@@ -64,29 +64,29 @@ impl From<Digest> for BodyDigest {
 
 impl BodyDigest {
     /// Whether these are the digests of `body`.
-    pub fn is_of(self, body: &[u8]) -> bool {
-        let mut check = BodyCheck::new(self);
+    pub fn matches(self, body: &[u8]) -> bool {
+        let mut check = BodyVerifier::new(self);
         check.update(body);
-        check.holds()
+        check.is_valid()
     }
 }
 
 /// Compares a body that comes in pieces with its digests.
 #[derive(Clone)]
-pub struct BodyCheck {
-    wanted: BodyDigest,
+pub struct BodyVerifier {
+    expected: BodyDigest,
     /// Octets of the head that are still to come.
     head_left: usize,
     damaged: bool,
     digester: Digester,
 }
 
-impl BodyCheck {
+impl BodyVerifier {
     /// Nothing came yet.
-    pub fn new(wanted: BodyDigest) -> BodyCheck {
-        BodyCheck {
-            wanted,
-            head_left: wanted.head.map_or(0, |head| head.size as usize),
+    pub fn new(expected: BodyDigest) -> BodyVerifier {
+        BodyVerifier {
+            expected,
+            head_left: expected.head.map_or(0, |head| head.size as usize),
             damaged: false,
             digester: Digester::default(),
         }
@@ -100,15 +100,15 @@ impl BodyCheck {
             self.head_left -= head.len();
             if self.head_left == 0 {
                 let found = std::mem::take(&mut self.digester).finish();
-                self.damaged = self.wanted.head.is_none_or(|head| head.digest != found);
+                self.damaged = self.expected.head.is_none_or(|head| head.digest != found);
             }
         }
         self.digester.update(content);
     }
 
     /// Whether all octets so far are the body.
-    pub fn holds(&self) -> bool {
-        self.head_left == 0 && !self.damaged && self.digester.finish() == self.wanted.content
+    pub fn is_valid(&self) -> bool {
+        self.head_left == 0 && !self.damaged && self.digester.finish() == self.expected.content
     }
 }
 
@@ -126,28 +126,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_is_compared_wherever_the_body_is_cut() {
+    fn verifies_both_parts_at_any_chunk_boundary() {
         let (head, content) = (b"Received: by mx\r\n", b"Subject: x\r\n\r\nbody\r\n");
         let whole = [&head[..], content].concat();
         let apart = BodyDigest {
-            head: Some(Head {
+            head: Some(HeadDigest {
                 size: head.len() as u32,
-                digest: Digest::of(head),
+                digest: Digest::compute(head),
             }),
-            content: Digest::of(content),
+            content: Digest::compute(content),
         };
-        for wanted in [apart, Digest::of(&whole).into()] {
+        for expected in [apart, Digest::compute(&whole).into()] {
             for cut in 0..=whole.len() {
-                let mut check = BodyCheck::new(wanted);
+                let mut check = BodyVerifier::new(expected);
                 check.update(&whole[..cut]);
-                assert_eq!(check.holds(), cut == whole.len());
+                assert_eq!(check.is_valid(), cut == whole.len());
                 check.update(&whole[cut..]);
-                assert!(check.holds());
+                assert!(check.is_valid());
             }
             for at in 0..whole.len() {
                 let mut damaged = whole.clone();
                 damaged[at] ^= 1;
-                assert!(!wanted.is_of(&damaged), "octet {at}");
+                assert!(!expected.matches(&damaged), "octet {at}");
             }
         }
     }

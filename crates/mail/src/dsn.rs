@@ -10,13 +10,13 @@ mod seven_bit;
 use std::fmt::Write;
 
 use crate::limits::{DIAGNOSTIC_BYTES_MAX, RETURNED_HEADER_BYTES_MAX};
-use crate::reply::{EnhancedCode, cut};
+use crate::reply::{EnhancedCode, truncate_utf8};
 use crate::time::date;
-use about::About;
+use about::OriginalFields;
 
 /// What is reported of all its recipients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Action {
+pub enum DsnAction {
     /// They will not get it (RFC 3464 2.3.3).
     Failed,
     /// It is still being tried.
@@ -49,9 +49,9 @@ pub struct ReportedRecipient<'a> {
 
 /// What a report is made from.
 #[derive(Clone, Debug)]
-pub struct Report<'a> {
+pub struct Dsn<'a> {
     /// What is reported.
-    pub action: Action,
+    pub action: DsnAction,
     /// The name of who reports: a domain. The report comes from its postmaster.
     pub reporting_mta: &'a str,
     /// Makes the boundary and the Message-ID; the report's own ULID as text is right.
@@ -77,7 +77,7 @@ pub struct Report<'a> {
 
 /// A composed report.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Composed {
+pub struct ComposedDsn {
     /// The whole message, with CRLF line ends.
     pub bytes: Vec<u8>,
     /// Octets of its header block with the empty line.
@@ -88,31 +88,31 @@ pub struct Composed {
     pub smtputf8: bool,
 }
 
-impl Report<'_> {
+impl Dsn<'_> {
     /// The whole message.
-    pub fn compose(&self) -> Composed {
+    pub fn compose(&self) -> ComposedDsn {
         let boundary = format!("=_{}", self.id);
         let message_id = format!("<{}@{}>", self.id, self.reporting_mta);
         let mut text = self.header(&boundary, &message_id);
         let header_size = text.len();
-        let explained = self.explain();
-        part(
+        let explained = self.human_readable_part();
+        write_part(
             &mut text,
             &boundary,
             "Notification",
             TEXT,
             explained.as_bytes(),
         );
-        self.status(&mut text, &boundary);
+        self.write_status_part(&mut text, &boundary);
         let header = self.returned_header();
         let content = self.original_content.unwrap_or_default();
         let whole = [&header, &b"\r\n"[..], content].concat();
-        match self.original_content.is_some() && seven_bit::is_plain(&whole) {
-            true => part(&mut text, &boundary, "Message", MESSAGE, &whole),
-            false => part(&mut text, &boundary, "Message header", HEADERS, &header),
+        match self.original_content.is_some() && seven_bit::is_seven_bit_clean(&whole) {
+            true => write_part(&mut text, &boundary, "Message", MESSAGE, &whole),
+            false => write_part(&mut text, &boundary, "Message header", HEADERS, &header),
         }
         let _ = write!(text, "--{boundary}--\r\n");
-        Composed {
+        ComposedDsn {
             bytes: text.into_bytes(),
             header_size,
             message_id,
@@ -122,18 +122,18 @@ impl Report<'_> {
 
     fn header(&self, boundary: &str, message_id: &str) -> String {
         let subject = match self.action {
-            Action::Failed => "Undelivered mail",
-            Action::Delayed => "Mail is delayed (nothing is to be done yet)",
-            Action::Relayed => "Mail was passed on",
+            DsnAction::Failed => "Undelivered mail",
+            DsnAction::Delayed => "Mail is delayed (nothing is to be done yet)",
+            DsnAction::Relayed => "Mail was passed on",
         };
-        let about = About::read(self.original_header);
+        let about = OriginalFields::read(self.original_header);
         let mut subject_field = String::new();
         let colon = if about.subject.is_some() { ":" } else { "" };
         let subject = format!("{subject}{colon}");
         let words = subject
             .split(' ')
             .chain(about.subject.iter().flat_map(|of| of.split(' ')));
-        seven_bit::field(&mut subject_field, "Subject", words);
+        seven_bit::write_field(&mut subject_field, "Subject", words);
         let answers = about.message_id.map_or_else(String::new, |id| {
             format!("In-Reply-To: {id}\r\nReferences: {id}\r\n")
         });
@@ -151,15 +151,15 @@ impl Report<'_> {
     }
 
     /// The part for people.
-    fn explain(&self) -> String {
+    fn human_readable_part(&self) -> String {
         let mut text = format!("This is the mail system at {}.\r\n\r\n", self.reporting_mta);
         text.push_str(match self.action {
-            Action::Failed => "Your message could not be delivered to the recipients below.\r\nIt will not be tried again.\r\n",
-            Action::Delayed => {
+            DsnAction::Failed => "Your message could not be delivered to the recipients below.\r\nIt will not be tried again.\r\n",
+            DsnAction::Delayed => {
                 "Your message could not be delivered yet to the recipients below.\r\nYou need not send it again: it is still \
                  being tried.\r\n"
             }
-            Action::Relayed => {
+            DsnAction::Relayed => {
                 "Your message was given to the next mail server for the recipients below.\r\nThat server does not say whether it arrives.\r\n"
             }
         });
@@ -168,20 +168,20 @@ impl Report<'_> {
             "It was queued here as {} on\r\n{}, {} ago.\r\n",
             self.queue_id,
             date(self.arrival_millis),
-            span(self.now_millis.saturating_sub(self.arrival_millis))
+            format_duration(self.now_millis.saturating_sub(self.arrival_millis))
         );
         for recipient in self.recipients {
             let address = crate::escape::line(recipient.address);
             let _ = write!(text, "\r\n<{address}>:\r\n");
-            let said = match recipient.reply {
-                Some((code, said)) => format!("{code} {said}"),
+            let detail = match recipient.reply {
+                Some((code, detail)) => format!("{code} {detail}"),
                 None => recipient.reason.to_owned(),
             };
             // Nobody is quoted who said nothing.
             if let (Some(host), Some(_)) = (recipient.remote_host, recipient.reply) {
-                let _ = write!(text, "    {} said:\r\n", quoted(host));
+                let _ = write!(text, "    {} said:\r\n", sanitize(host));
             }
-            wrap(&mut text, &quoted(&said));
+            wrap(&mut text, &sanitize(&detail));
             if let Some(until) = recipient.will_retry_until_millis {
                 let _ = write!(text, "    It is tried until {}.\r\n", date(until));
             }
@@ -195,7 +195,7 @@ impl Report<'_> {
     }
 
     /// The part for programs (RFC 3464 section 2): ASCII by the way it is written.
-    fn status(&self, text: &mut String, boundary: &str) {
+    fn write_status_part(&self, text: &mut String, boundary: &str) {
         let _ = write!(
             text,
             "--{boundary}\r\nContent-Description: Delivery report\r\nContent-Type: message/delivery-status\r\n\
@@ -206,8 +206,8 @@ impl Report<'_> {
             arrival = date(self.arrival_millis),
         );
         if !self.envelope_id.is_empty() {
-            let id = seven_bit::words(&quoted(self.envelope_id));
-            seven_bit::field(text, "Original-Envelope-Id", id.split_whitespace());
+            let id = seven_bit::escape_non_ascii(&sanitize(self.envelope_id));
+            seven_bit::write_field(text, "Original-Envelope-Id", id.split_whitespace());
         }
         for recipient in self.recipients {
             self.recipient_status(text, recipient);
@@ -221,12 +221,12 @@ impl Report<'_> {
         // RFC 6533 section 3: the address type `utf-8` for what rfc822 cannot say.
         let (kind, address) = match address.is_ascii() {
             true => ("rfc822;", address),
-            false => ("utf-8;", seven_bit::address(&address)),
+            false => ("utf-8;", seven_bit::encode_address(&address)),
         };
         let (action, class) = match self.action {
-            Action::Failed => ("failed", recipient.status.class),
-            Action::Delayed => ("delayed", 4),
-            Action::Relayed => ("relayed", 2),
+            DsnAction::Failed => ("failed", recipient.status.class),
+            DsnAction::Delayed => ("delayed", 4),
+            DsnAction::Relayed => ("relayed", 2),
         };
         let status = EnhancedCode {
             class,
@@ -234,26 +234,28 @@ impl Report<'_> {
         };
         text.push_str("\r\n");
         if !recipient.original.is_empty() {
-            let original = seven_bit::words(&one_line(recipient.original, DIAGNOSTIC_BYTES_MAX));
-            seven_bit::field(text, "Original-Recipient", original.split_whitespace());
+            let original =
+                seven_bit::escape_non_ascii(&one_line(recipient.original, DIAGNOSTIC_BYTES_MAX));
+            seven_bit::write_field(text, "Original-Recipient", original.split_whitespace());
         }
-        seven_bit::field(text, "Final-Recipient", [kind, &address]);
+        seven_bit::write_field(text, "Final-Recipient", [kind, &address]);
         let _ = write!(text, "Action: {action}\r\nStatus: {status}\r\n");
         if let Some(host) = recipient.remote_host {
-            let host = seven_bit::words(&quoted(host));
-            seven_bit::field(text, "Remote-MTA", ["dns;", &host]);
+            let host = seven_bit::escape_non_ascii(&sanitize(host));
+            seven_bit::write_field(text, "Remote-MTA", ["dns;", &host]);
         }
         // `smtp` only for what a next hop really said (RFC 3464 2.3.6).
         let diagnostic = match recipient.reply {
-            Some((code, said)) => format!("smtp; {code} {}", quoted(said)),
-            None => format!("X-Postroad; {}", quoted(recipient.reason)),
+            Some((code, detail)) => format!("smtp; {code} {}", sanitize(detail)),
+            None => format!("X-Postroad; {}", sanitize(recipient.reason)),
         };
-        let diagnostic = seven_bit::words(&diagnostic);
-        seven_bit::field(text, "Diagnostic-Code", diagnostic.split_whitespace());
+        let diagnostic = seven_bit::escape_non_ascii(&diagnostic);
+        seven_bit::write_field(text, "Diagnostic-Code", diagnostic.split_whitespace());
         if let Some(at) = recipient.last_attempt_millis {
             let _ = write!(text, "Last-Attempt-Date: {}\r\n", date(at));
         }
-        if let (Some(until), Action::Delayed) = (recipient.will_retry_until_millis, self.action) {
+        if let (Some(until), DsnAction::Delayed) = (recipient.will_retry_until_millis, self.action)
+        {
             let _ = write!(text, "Will-Retry-Until: {}\r\n", date(until));
         }
     }
@@ -275,7 +277,7 @@ impl Report<'_> {
 }
 
 /// How long something took, in the largest unit that says it well.
-fn span(millis: u64) -> String {
+fn format_duration(millis: u64) -> String {
     let minutes = millis / 60_000;
     let (count, unit) = match minutes {
         0 => return "less than a minute".to_owned(),
@@ -295,8 +297,8 @@ const HEADERS: (&str, &str) = ("text/rfc822-headers", "");
 
 /// A part with text of whatever kind: as it is where every hop takes that, else quoted-printable. The boundary is in neither: what
 /// is quoted was written before the report's id was drawn.
-fn part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str), content: &[u8]) {
-    let plain = Some(content).filter(|content| seven_bit::is_plain(content));
+fn write_part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str), content: &[u8]) {
+    let plain = Some(content).filter(|content| seven_bit::is_seven_bit_clean(content));
     let plain = plain.and_then(|content| std::str::from_utf8(content).ok());
     let (kind, usual) = kind;
     let (charset, encoding) = match plain {
@@ -319,21 +321,21 @@ fn part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str), cont
 
 /// Without characters that would begin a line or a field.
 fn one_line(text: &str, max: usize) -> String {
-    cut(text, max)
+    truncate_utf8(text, max)
         .chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
 }
 
 /// What somebody else said: one line of bounded length, which cannot reorder the text around it.
-fn quoted(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     one_line(text, DIAGNOSTIC_BYTES_MAX).replace(crate::escape::is_unsafe, " ")
 }
 
 /// Indented lines of some 70 columns.
-fn wrap(text: &mut String, said: &str) {
+fn wrap(text: &mut String, detail: &str) {
     let mut column = 0;
-    for word in said.split_whitespace() {
+    for word in detail.split_whitespace() {
         if column == 0 || column + word.len() > 70 {
             text.push_str(if column == 0 { "    " } else { "\r\n    " });
             column = 4;

@@ -3,7 +3,7 @@
 use memchr::memchr;
 
 use crate::limits::{FIELD_BYTES_MAX, HEADER_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
-use crate::reply::cut;
+use crate::reply::truncate_utf8;
 
 /// What a header block says.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -93,7 +93,7 @@ impl HeaderScanner {
                 }
             }
             let too_large = self.summary.size + self.line_bytes > self.bytes_max;
-            if too_large && !self.done && self.is_of_the_block() {
+            if too_large && !self.done && self.line_is_in_header() {
                 return Err(HeaderTooLarge(self.bytes_max));
             }
             piece = &piece[part.len()..];
@@ -127,14 +127,14 @@ impl HeaderScanner {
                 .replace(|c: char| c.is_control() && c != '\t', "?");
         }
         if let Some(id) = &mut self.summary.message_id {
-            id.truncate(cut(id, MESSAGE_ID_BYTES_MAX).len());
+            id.truncate(truncate_utf8(id, MESSAGE_ID_BYTES_MAX).len());
         }
         self.summary
     }
 
     /// Whether the present line, if there is one, is the block's, however it goes on. One that is no field ends the block, and
     /// no octet of it counts: were it counted while it is incomplete, the packets would decide.
-    fn is_of_the_block(&self) -> bool {
+    fn line_is_in_header(&self) -> bool {
         self.line_bytes == 0 || self.is_folded(&self.line) || field_name(&self.line).is_some()
     }
 
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_ends_at_the_first_line_that_is_no_field() {
+    fn header_ends_at_first_non_field_line() {
         assert_eq!(scan("a: b\r\nno field\r\nc: d\r\n").size, 6);
         assert_eq!(scan("\r\nbody: x\r\n").size, 2);
         assert_eq!(scan("").size, 0);
@@ -269,7 +269,7 @@ mod tests {
 
     /// It was refused when it came in many packets, and taken when it came in one.
     #[test]
-    fn a_long_line_that_ends_the_block_is_no_part_of_it_in_whatever_pieces() {
+    fn long_non_field_line_never_counts_toward_header_size() {
         let field = format!("x: {}\r\n", "y".repeat(995));
         let header = field.repeat(210);
         let not = format!("{}\r\n", "y".repeat(60 * 1024));

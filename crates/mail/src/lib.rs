@@ -28,11 +28,11 @@ pub mod time;
 pub mod trace;
 
 pub use address::{AddressError, Mailbox, ReversePath};
-pub use digest::{BodyCheck, BodyDigest, Digest, Digester, Head};
+pub use digest::{BodyDigest, BodyVerifier, Digest, Digester, HeadDigest};
 pub use domain::{Destination, Domain, Host};
 pub use envelope::Envelope;
 pub use mbox::is_mbox_line;
-pub use notify::{MessageDsn, Notify, RecipientDsn, Returned};
+pub use notify::{MessageDsn, Notify, RecipientDsn, ReturnContent};
 pub use relay_mark::RelayMark;
 pub use reply::{EnhancedCode, Reply, ReplyError, ReplyLine, ReplyParser};
 pub use shown::AddressDetail;

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_that_begins_with_the_same_word_is_no_such_line() {
+    fn prose_starting_with_from_is_not_an_mbox_line() {
         for (line, is_one) in [
             ("From a@b.example Thu Dec 17 10:00:00 2026", true),
             ("From a@b.example Thu Dec  7 10:00 CET 2026", true),

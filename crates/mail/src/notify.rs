@@ -27,20 +27,20 @@ impl Notify {
         if text.eq_ignore_ascii_case("NEVER") {
             return Some(Notify::default());
         }
-        let mut told = [false; 3];
+        let mut flags = [false; 3];
         for word in text.split(',') {
             let known = WORDS
                 .iter()
                 .position(|known| word.eq_ignore_ascii_case(known));
-            told[known?] = true;
+            flags[known?] = true;
         }
-        Some(Notify::from(told))
+        Some(Notify::from(flags))
     }
 
     /// As a number, for storage: 0 is NEVER.
     pub fn bits(self) -> u8 {
-        let told = [self.success, self.failure, self.delay];
-        (0..3).map(|n| u8::from(told[n]) << n).sum()
+        let flags = [self.success, self.failure, self.delay];
+        (0..3).map(|n| u8::from(flags[n]) << n).sum()
     }
 
     /// The reverse; `None` for what is no such number.
@@ -61,9 +61,9 @@ impl From<[bool; 3]> for Notify {
 
 impl fmt::Display for Notify {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let told = [self.success, self.failure, self.delay];
-        let told = WORDS.iter().zip(told).filter(|(_, told)| *told);
-        let words: Vec<&str> = told.map(|(word, _)| *word).collect();
+        let flags = [self.success, self.failure, self.delay];
+        let flags = WORDS.iter().zip(flags).filter(|(_, flags)| *flags);
+        let words: Vec<&str> = flags.map(|(word, _)| *word).collect();
         match words.is_empty() {
             true => f.write_str("NEVER"),
             false => f.write_str(&words.join(",")),
@@ -105,10 +105,10 @@ impl RecipientDsn {
     ///
     /// An address of the type `utf-8` may hold raw UTF-8 (RFC 6533 section 3). That becomes `\x{HEX}`, which every next hop accepts.
     /// If the escapes make the value too long to pass on, the result is empty: the recipient is accepted without ORCPT.
-    pub fn parse_original(text: &str) -> Option<String> {
+    pub fn parse_orcpt(text: &str) -> Option<String> {
         let (kind, _) = text.split_once(';')?;
         if text.is_ascii() || !kind.eq_ignore_ascii_case("utf-8") {
-            return RecipientDsn::is_original(text).then(|| text.to_owned());
+            return RecipientDsn::is_valid_orcpt(text).then(|| text.to_owned());
         }
         let escape = |c: char| match c.is_ascii() {
             true => c.to_string(),
@@ -123,7 +123,7 @@ impl RecipientDsn {
     }
 
     /// Whether `text` is fit for ORCPT: a type, a semicolon, an address without spaces.
-    pub fn is_original(text: &str) -> bool {
+    pub fn is_valid_orcpt(text: &str) -> bool {
         let parts = text.split_once(';');
         parts.is_some_and(|(kind, address)| !kind.is_empty() && !address.is_empty())
             && text.len() <= ORCPT_BYTES_MAX
@@ -133,7 +133,7 @@ impl RecipientDsn {
 
 /// RET: how much of a message a report of its failure brings back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Returned {
+pub enum ReturnContent {
     /// FULL.
     Whole,
     /// HDRS.
@@ -144,7 +144,7 @@ pub enum Returned {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MessageDsn {
     /// RET.
-    pub returned: Option<Returned>,
+    pub returned: Option<ReturnContent>,
     /// ENVID: the sender's own name for this mail; empty: not given.
     pub envid: String,
 }
@@ -156,7 +156,7 @@ impl MessageDsn {
     }
 
     /// Whether `text` is fit for ENVID.
-    pub fn is_envid(text: &str) -> bool {
+    pub fn is_valid_envid(text: &str) -> bool {
         !text.is_empty() && text.len() <= ENVID_BYTES_MAX && is_xtext(text)
     }
 }
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_is_written_and_stored_the_same() {
+    fn notify_round_trips_through_text_and_bits() {
         for (text, written) in [
             ("never", "NEVER"),
             ("Failure,SUCCESS", "SUCCESS,FAILURE"),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn xtext_is_read_as_programs_write_it() {
+    fn xtext_decoding_is_lenient() {
         for (text, meant) in [
             (
                 "rfc822;bob+2Bnews@shop.example",
@@ -244,10 +244,12 @@ mod tests {
         ] {
             assert_eq!(from_xtext(text), meant);
         }
-        assert!(RecipientDsn::is_original("rfc822;bob@shop.example"));
+        assert!(RecipientDsn::is_valid_orcpt("rfc822;bob@shop.example"));
         for wrong in ["bob@shop.example", "rfc822;", ";bob", "rfc822;a b"] {
-            assert!(!RecipientDsn::is_original(wrong), "{wrong}");
+            assert!(!RecipientDsn::is_valid_orcpt(wrong), "{wrong}");
         }
-        assert!(MessageDsn::is_envid("QQ314159") && !MessageDsn::is_envid(&"x".repeat(101)));
+        assert!(
+            MessageDsn::is_valid_envid("QQ314159") && !MessageDsn::is_valid_envid(&"x".repeat(101))
+        );
     }
 }

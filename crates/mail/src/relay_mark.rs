@@ -24,7 +24,7 @@ impl RelayMark {
         if cluster_id.is_empty() {
             return RelayMark(UNKNOWN.into());
         }
-        let digest = Digest::of(&[b"relay mark ", cluster_id].concat());
+        let digest = Digest::compute(&[b"relay mark ", cluster_id].concat());
         let mut text = String::from("(relay ");
         for byte in &digest.0[..MARK_BYTES] {
             let _ = write!(text, "{byte:02x}");
@@ -38,7 +38,7 @@ impl RelayMark {
     }
 
     /// Whether this reply to EHLO or HELO may come from the same relay.
-    pub fn is_in(&self, reply: &Reply) -> bool {
+    pub fn matches_reply(&self, reply: &Reply) -> bool {
         let first = reply.lines().next().unwrap_or_default();
         first.ends_with(&self.0) || first.ends_with(UNKNOWN)
     }

@@ -119,7 +119,7 @@ impl Reply {
     }
 
     /// Whether the sender of this reply closes the connection after it (RFC 5321 3.8).
-    pub fn closes(&self) -> bool {
+    pub fn closes_connection(&self) -> bool {
         self.code == 421
     }
 
@@ -134,7 +134,7 @@ impl Reply {
             if let Some(enhanced) = self.enhanced {
                 let _ = write!(out, "{enhanced} ");
             }
-            let text = cut(line, REPLY_LINE_BYTES_MAX - (out.len() - start));
+            let text = truncate_utf8(line, REPLY_LINE_BYTES_MAX - (out.len() - start));
             // What came from elsewhere must not begin a line of its own.
             out.extend(text.bytes().map(|b| if b == b'\r' { b' ' } else { b }));
             out.extend_from_slice(b"\r\n");
@@ -161,7 +161,7 @@ impl fmt::Display for Reply {
 }
 
 /// At most `max` octets of `text`, never half a character.
-pub(crate) fn cut(text: &str, max: usize) -> &str {
+pub(crate) fn truncate_utf8(text: &str, max: usize) -> &str {
     &text[..text.floor_char_boundary(max)]
 }
 
@@ -224,7 +224,7 @@ pub enum ReplyError {
     Malformed,
     /// It has not even the form: a warning, a banner, another protocol.
     #[error("a line is no SMTP reply")]
-    Noise,
+    NotAReply,
 }
 
 impl ReplyParser {
@@ -236,7 +236,7 @@ impl ReplyParser {
             return Err(
                 match code && matches!(line.get(3), None | Some(b' ' | b'-')) {
                     true => ReplyError::Malformed,
-                    false => ReplyError::Noise,
+                    false => ReplyError::NotAReply,
                 },
             );
         };
@@ -302,18 +302,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_refused() {
+    fn rejects_invalid_reply_lines() {
         for line in ["650 hi", "150 hi", "000"] {
             assert_eq!(parse(&[line]), Err(ReplyError::Malformed), "{line}");
         }
         for line in ["", "25", "25x hi", "250_hi", "hello"] {
-            assert_eq!(parse(&[line]), Err(ReplyError::Noise), "{line}");
+            assert_eq!(parse(&[line]), Err(ReplyError::NotAReply), "{line}");
         }
         assert_eq!(parse(&["250"]).unwrap().unwrap().to_string(), "250 ");
     }
 
     #[test]
-    fn of_lines_that_differ_the_last_one_counts() {
+    fn last_code_wins_in_multiline_reply() {
         let reply = parse(&["250-2.0.0 a", "550 5.1.1 b"]).unwrap().unwrap();
         assert_eq!(reply.to_string(), "550 5.1.1 a b");
         let reply = parse(&["550-5.1.1 a", "250 b"]).unwrap().unwrap();
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn text_from_elsewhere_cannot_smuggle_lines_and_is_cut() {
+    fn reply_text_is_sanitized_and_truncated() {
         let reply = Reply::new(550, None, "a\rb".to_string());
         assert_eq!(reply.to_bytes(), b"550 a b\r\n");
         let reply = Reply::new(550, None, "ü".repeat(400));

@@ -25,7 +25,7 @@ const WORDS: [(&str, AddressDetail); 3] = [
 
 impl AddressDetail {
     /// A text with each address in it shown this far. What other servers say often quotes one.
-    pub fn of(self, text: &str) -> Cow<'_, str> {
+    pub fn redact(self, text: &str) -> Cow<'_, str> {
         if self == AddressDetail::Full || !text.contains('@') {
             return Cow::Borrowed(text);
         }
@@ -33,7 +33,7 @@ impl AddressDetail {
         let mut rest = text;
         while let Some(at) = rest.find('@') {
             let (before, domain) = (&rest[..at], &rest[at + 1..]);
-            let local = local_part(before);
+            let local = local_part_start(before);
             let length = domain_length(domain);
             shown.push_str(&before[..local]);
             // `@example.org` alone is a domain of somebody, and no person.
@@ -51,8 +51,8 @@ impl AddressDetail {
     }
 
     /// The same of what a server said about mail to `recipient`: many of them name the local part alone.
-    pub fn of_reply<'a>(self, text: &'a str, recipient: &str) -> Cow<'a, str> {
-        let shown = self.of(text);
+    pub fn redact_reply<'a>(self, text: &'a str, recipient: &str) -> Cow<'a, str> {
+        let shown = self.redact(text);
         if self == AddressDetail::Full {
             return shown;
         }
@@ -60,17 +60,17 @@ impl AddressDetail {
         let local = local.trim_matches('"');
         // bob+lists is bob's.
         let person = local.split('+').next().unwrap_or_default();
-        let shown = without(shown, local);
+        let shown = mask_word(shown, local);
         if person == local {
             shown
         } else {
-            without(shown, person)
+            mask_word(shown, person)
         }
     }
 }
 
 /// A text with `*` for a word in it, whatever its letter case.
-fn without<'a>(text: Cow<'a, str>, word: &str) -> Cow<'a, str> {
+fn mask_word<'a>(text: Cow<'a, str>, word: &str) -> Cow<'a, str> {
     let (lower, word) = (text.to_ascii_lowercase(), word.to_ascii_lowercase());
     if word.is_empty() || !lower.contains(&word) {
         return text;
@@ -91,7 +91,7 @@ fn without<'a>(text: Cow<'a, str>, word: &str) -> Cow<'a, str> {
 }
 
 /// Where the local part begins that `text` ends with.
-fn local_part(text: &str) -> usize {
+fn local_part_start(text: &str) -> usize {
     if let Some(inner) = text.strip_suffix('"') {
         // Back to the quote that opens it; one behind a backslash belongs to the text (RFC 5321 section 4.1.2).
         let quotes = inner.match_indices('"').map(|(at, _)| at);
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_shown_as_far_as_wanted_wherever_they_stand() {
+    fn redacts_addresses_anywhere_in_text() {
         for (text, domain, none) in [
             ("bob@example.org", "*@example.org", "*"),
             (
@@ -177,14 +177,14 @@ mod tests {
             ("nobody", "nobody", "nobody"),
             ("@", "@", "*"),
         ] {
-            assert_eq!(AddressDetail::Full.of(text), text);
-            assert_eq!(AddressDetail::Domain.of(text), domain);
-            assert_eq!(AddressDetail::None.of(text), none);
+            assert_eq!(AddressDetail::Full.redact(text), text);
+            assert_eq!(AddressDetail::Domain.redact(text), domain);
+            assert_eq!(AddressDetail::None.redact(text), none);
         }
     }
 
     #[test]
-    fn a_reply_does_not_name_its_recipient_either() {
+    fn redacts_bare_local_part_in_replies() {
         for (recipient, text, domain) in [
             (
                 "bob@d.example",
@@ -201,15 +201,15 @@ mod tests {
             ("ü@d.example", "kein ü", "kein *"),
             ("@", "no such user", "no such user"),
         ] {
-            assert_eq!(AddressDetail::Full.of_reply(text, recipient), text);
-            assert_eq!(AddressDetail::Domain.of_reply(text, recipient), domain);
+            assert_eq!(AddressDetail::Full.redact_reply(text, recipient), text);
+            assert_eq!(AddressDetail::Domain.redact_reply(text, recipient), domain);
             let none = domain.replace("*@d.example", "*");
-            assert_eq!(AddressDetail::None.of_reply(text, recipient), none);
+            assert_eq!(AddressDetail::None.redact_reply(text, recipient), none);
         }
     }
 
     #[test]
-    fn its_words_are_read_and_written() {
+    fn level_names_round_trip() {
         for (word, detail) in WORDS {
             assert_eq!(detail.to_string(), word);
             assert_eq!(word.to_uppercase().parse(), Ok(detail));
@@ -223,8 +223,8 @@ mod tests {
         #[test]
         fn no_local_part_is_left(before in "[ -~ü]{0,20}", local in "[a-z0-9.+]{1,12}", after in "[ <>(),;:ü]{0,9}") {
             let text = format!("{before} {local}xyzzy@example.org{after}");
-            prop_assert!(!AddressDetail::Domain.of(&text).contains("xyzzy@"));
-            prop_assert!(!AddressDetail::None.of(&text).contains("xyzzy"));
+            prop_assert!(!AddressDetail::Domain.redact(&text).contains("xyzzy@"));
+            prop_assert!(!AddressDetail::None.redact(&text).contains("xyzzy"));
         }
     }
 }

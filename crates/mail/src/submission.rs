@@ -11,13 +11,13 @@ use crate::mbox::{is_mbox_line, starts_like_mbox_line};
 
 /// Fields that are removed. Blind copies must stay hidden (RFC 5322 section 3.6.3), and only the
 /// final server writes Return-Path (RFC 5321 section 4.4).
-const REMOVED: [&str; 3] = ["bcc", "resent-bcc", "return-path"];
+const REMOVED_FIELDS: [&str; 3] = ["bcc", "resent-bcc", "return-path"];
 /// Fields that each message has.
-const NEEDED: [&str; 3] = ["from", "date", "message-id"];
+const REQUIRED_FIELDS: [&str; 3] = ["from", "date", "message-id"];
 /// Fields that list others, which may neither change nor be added then (RFC 6376 section 3.5, RFC 8617 section 4.1.2).
 const SIGNATURES: [&str; 2] = ["dkim-signature", "arc-message-signature"];
 /// Fields of which each message that has a header has one at least.
-const OF_MAIL: [&str; 11] = [
+const COMMON_FIELDS: [&str; 11] = [
     "return-path",
     "from",
     "sender",
@@ -31,11 +31,11 @@ const OF_MAIL: [&str; 11] = [
     "mime-version",
 ];
 /// The same: how the names of others begin.
-const FAMILIES: [&str; 5] = ["x-", "content-", "resent-", "received", "dkim-"];
+const COMMON_FIELD_PREFIXES: [&str; 5] = ["x-", "content-", "resent-", "received", "dkim-"];
 
 /// What a header gets where it has none.
 #[derive(Clone, Debug)]
-pub struct Missing {
+pub struct DefaultFields {
     /// The author's address; `None`: the null path, or one that cannot stand in a header of ASCII.
     pub from: Option<String>,
     /// See [`crate::time::date`].
@@ -47,7 +47,7 @@ pub struct Missing {
 /// Collects a message's header block, and gives it on in order.
 #[derive(Debug)]
 pub struct SubmittedHeader {
-    missing: Missing,
+    defaults: DefaultFields,
     buffer: Vec<u8>,
     /// The end of the leading lines that start like mbox lines. Fields follow them.
     mbox_end: usize,
@@ -68,9 +68,9 @@ pub struct Submission {
 
 impl SubmittedHeader {
     /// The first octets of a message are next.
-    pub fn new(missing: Missing) -> SubmittedHeader {
+    pub fn new(defaults: DefaultFields) -> SubmittedHeader {
         SubmittedHeader {
-            missing,
+            defaults,
             buffer: Vec::new(),
             mbox_end: 0,
             end: 0,
@@ -137,7 +137,7 @@ impl SubmittedHeader {
         let mut starts = self.field_starts();
         // `ERROR: the disk is full` looks like a field, and `From now on` like an mbox line.
         // Without any field that mail has, they are text. Only complete mbox lines are removed.
-        if !starts.iter().any(|(name, _)| is_of_mail(name)) {
+        if !starts.iter().any(|(name, _)| is_common_field(name)) {
             let lines = self.buffer[..self.mbox_end].split_inclusive(|byte| *byte == b'\n');
             let mbox_lines = lines.take_while(|line| is_mbox_line(line));
             let first: usize = mbox_lines.map(<[u8]>::len).sum();
@@ -152,10 +152,11 @@ impl SubmittedHeader {
         let mut fields: Vec<(&str, &[u8])> = fields
             .map(|((name, from), to)| (&**name, &self.buffer[*from..to]))
             .collect();
-        let mut signed = [&REMOVED[..], &NEEDED[..]].concat();
-        signed.retain(|name| fields.iter().any(|field| lists(*field, name)));
+        let mut signed = [&REMOVED_FIELDS[..], &REQUIRED_FIELDS[..]].concat();
+        signed.retain(|name| fields.iter().any(|field| signature_covers(*field, name)));
         fields.retain(|(name, field)| {
-            let is_unwanted = REMOVED.contains(name) || NEEDED.contains(name) && is_empty(field);
+            let is_unwanted =
+                REMOVED_FIELDS.contains(name) || REQUIRED_FIELDS.contains(name) && is_empty(field);
             !is_unwanted || signed.contains(name)
         });
         let has = |name: &str| fields.iter().any(|(field, _)| *field == name);
@@ -169,11 +170,11 @@ impl SubmittedHeader {
                 content.extend_from_slice(format!("{name}: {value}\r\n").as_bytes());
             }
         };
-        if let Some(from) = &self.missing.from {
+        if let Some(from) = &self.defaults.from {
             add("From", from);
         }
-        add("Date", &self.missing.date);
-        add("Message-ID", &self.missing.message_id);
+        add("Date", &self.defaults.date);
+        add("Message-ID", &self.defaults.message_id);
         content.extend_from_slice(b"\r\n");
         let mut scanner = HeaderScanner::new(usize::MAX);
         // Nothing is above that limit.
@@ -188,7 +189,7 @@ impl SubmittedHeader {
 }
 
 /// The field is a signature over those of this name, be it over their absence.
-fn lists((field, text): (&str, &[u8]), name: &str) -> bool {
+fn signature_covers((field, text): (&str, &[u8]), name: &str) -> bool {
     let mut words = text.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
     SIGNATURES.contains(&field) && words.any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
 }
@@ -200,8 +201,11 @@ fn is_empty(field: &[u8]) -> bool {
 }
 
 /// Mail has such fields.
-fn is_of_mail(name: &str) -> bool {
-    FAMILIES.iter().any(|family| name.starts_with(family)) || OF_MAIL.contains(&name)
+fn is_common_field(name: &str) -> bool {
+    COMMON_FIELD_PREFIXES
+        .iter()
+        .any(|family| name.starts_with(family))
+        || COMMON_FIELDS.contains(&name)
 }
 
 #[cfg(test)]
@@ -212,13 +216,13 @@ mod tests {
     use super::*;
 
     fn submit(text: &str) -> String {
-        let missing = || Missing {
+        let defaults = || DefaultFields {
             from: Some("<a@b.example>".into()),
             date: "DATE".into(),
             message_id: "<ID>".into(),
         };
         let all = |size: usize| {
-            let (mut header, mut out) = (Some(SubmittedHeader::new(missing())), Vec::new());
+            let (mut header, mut out) = (Some(SubmittedHeader::new(defaults())), Vec::new());
             let mut size_of_header = 0;
             for piece in text.as_bytes().chunks(size) {
                 let Some(open) = &mut header else {
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_added_and_blind_copies_stay_blind() {
+    fn adds_missing_fields_and_removes_bcc() {
         for (given, taken) in [
             (
                 "From: x|To: y|Date: d|Message-ID: <1>||text|",
@@ -348,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn no_field_hides_behind_a_name_without_end() {
+    fn overlong_field_name_ends_the_header() {
         let spaces = " ".repeat(FIELD_BYTES_MAX);
         for name in ["X".repeat(FIELD_BYTES_MAX), format!("From{spaces}")] {
             let line = format!("{name}: b");
@@ -369,15 +373,15 @@ mod tests {
     }
 
     #[test]
-    fn the_header_is_read_as_it_leaves() {
+    fn summary_describes_the_fixed_header() {
         let text =
             "From a@b.example Thu Dec 17 10:00:00 2026|Subject: \u{fc}|Message-ID: <1@x>||text|";
-        let missing = Missing {
+        let defaults = DefaultFields {
             from: Some("<a@b.example>".into()),
             date: "DATE".into(),
             message_id: "<ID>".into(),
         };
-        let mut header = SubmittedHeader::new(missing);
+        let mut header = SubmittedHeader::new(defaults);
         let header = header
             .push(text.replace('|', "\r\n").as_bytes())
             .unwrap()
@@ -388,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_signature_lists_stays_as_it_is() {
+    fn signed_fields_are_unchanged() {
         for (given, taken) in [
             (
                 "DKIM-Signature: h=from:date:|\tbcc:Message-Id; b=x|From: x|Bcc: y||text|",

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hop_leaves_its_line_and_names_a_recipient_only_if_it_is_the_only_one() {
+    fn received_field_names_only_a_single_recipient() {
         let one = [Mailbox::parse("a@example.org", false).unwrap()];
         let two = [
             one[0].clone(),

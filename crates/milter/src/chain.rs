@@ -11,7 +11,9 @@ use tokio::time::{Instant, timeout_at};
 use crate::conversation::{Conversation, Decision, Next};
 use crate::limits::CHAIN_TIME_MAX;
 use crate::message::Message;
-use crate::types::{Address, Error, Filtered, Milter, OnFailure, Run, SessionInfo, Verdict};
+use crate::types::{
+    Address, ChainResult, Error, Milter, MilterRun, OnFailure, SessionInfo, Verdict,
+};
 
 /// Octets that one read takes: all changes to a header of common size.
 const READ_BYTES: usize = 16 * 1024;
@@ -25,9 +27,9 @@ pub async fn filter(
     session: &SessionInfo<'_>,
     content: Bytes,
     bytes_max: u64,
-) -> Filtered {
+) -> ChainResult {
     let end = Instant::now() + CHAIN_TIME_MAX;
-    let mut filtered = Filtered {
+    let mut filtered = ChainResult {
         verdict: Verdict::Accept,
         message: Message::new(content),
         changed: false,
@@ -36,10 +38,10 @@ pub async fn filter(
     for milter in chain {
         let began = Instant::now();
         let conversation = Conversation::new(session, &filtered.message, bytes_max);
-        let decision = ask(milter, conversation, Deadline::new(milter, end)).await;
-        let result = decision.and_then(|decision| filtered.obey(decision, bytes_max));
-        let verdict = meaning(milter, &result);
-        filtered.runs.push(Run {
+        let decision = run_milter(milter, conversation, Deadline::new(milter, end)).await;
+        let result = decision.and_then(|decision| filtered.apply_decision(decision, bytes_max));
+        let verdict = effective_verdict(milter, &result);
+        filtered.runs.push(MilterRun {
             name: milter.name.clone(),
             elapsed: began.elapsed(),
             result,
@@ -56,8 +58,8 @@ pub async fn filter(
     filtered
 }
 
-impl Filtered {
-    fn obey(&mut self, decision: Decision, bytes_max: u64) -> Result<Verdict, Error> {
+impl ChainResult {
+    fn apply_decision(&mut self, decision: Decision, bytes_max: u64) -> Result<Verdict, Error> {
         if decision.changes.is_empty() {
             return Ok(decision.verdict);
         }
@@ -73,7 +75,7 @@ impl Filtered {
 }
 
 /// What one milter's result means for the message.
-fn meaning(milter: &Milter, result: &Result<Verdict, Error>) -> Verdict {
+fn effective_verdict(milter: &Milter, result: &Result<Verdict, Error>) -> Verdict {
     let name = &milter.name;
     match (result, milter.on_failure) {
         (Ok(Verdict::Hold(reason)), _) => {
@@ -124,7 +126,7 @@ impl Deadline<'_> {
     }
 }
 
-async fn ask(
+async fn run_milter(
     milter: &Milter,
     conversation: Conversation<'_>,
     deadline: Deadline<'_>,
@@ -137,16 +139,16 @@ async fn ask(
             let socket = socket.map_err(unreached)?;
             // Each write is whole. A failure costs speed and nothing else.
             let _ = socket.set_nodelay(true);
-            talk(socket, conversation, deadline).await
+            drive_conversation(socket, conversation, deadline).await
         }
         Address::Unix(path) => {
             let socket = deadline.within(UnixStream::connect(path)).await?;
-            talk(socket.map_err(unreached)?, conversation, deadline).await
+            drive_conversation(socket.map_err(unreached)?, conversation, deadline).await
         }
     }
 }
 
-async fn talk(
+async fn drive_conversation(
     mut socket: impl AsyncRead + AsyncWrite + Unpin,
     mut conversation: Conversation<'_>,
     mut deadline: Deadline<'_>,
@@ -162,7 +164,7 @@ async fn talk(
                 buffer.clear();
                 let read = deadline.within(socket.read_buf(&mut buffer)).await?;
                 if read.map_err(Error::Broken)? == 0 {
-                    return Err(conversation.closed());
+                    return Err(conversation.closed_error());
                 }
                 conversation.feed(&buffer);
             }

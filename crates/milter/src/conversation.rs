@@ -89,7 +89,7 @@ impl<'a> Conversation<'a> {
     }
 
     /// What it means that the milter closed the connection at this point.
-    pub fn closed(&self) -> Error {
+    pub fn closed_error(&self) -> Error {
         match self.step {
             Step::Negotiate => Error::NotNegotiated,
             _ => Error::Closed,
@@ -105,7 +105,7 @@ impl<'a> Conversation<'a> {
             let Some((response, size)) = packet::take(&mut self.input, self.body_bytes_max)? else {
                 return Ok(Next::Read);
             };
-            if let Some(next) = self.hear(response, size)? {
+            if let Some(next) = self.handle_response(response, size)? {
                 return Ok(next);
             }
         }
@@ -120,13 +120,13 @@ impl<'a> Conversation<'a> {
             }
             self.awaits_reply = self.write_step(&mut out);
             if !self.awaits_reply {
-                self.step = self.following();
+                self.step = self.next_step();
             }
         }
         Ok(Next::Write(out))
     }
 
-    fn hear(&mut self, response: Response, size: usize) -> Result<Option<Next>, Error> {
+    fn handle_response(&mut self, response: Response, size: usize) -> Result<Option<Next>, Error> {
         let at_end = self.step == Step::End;
         let verdict = match response {
             Response::Progress => return Ok(Some(Next::Progress)),
@@ -145,8 +145,8 @@ impl<'a> Conversation<'a> {
                 return Err(Error::Protocol("no answer to the negotiation"));
             }
             Response::Negotiated { .. } => return Err(Error::Protocol("a second negotiation")),
-            Response::Continue if !at_end => return Ok(self.go_to(self.following())),
-            Response::Skip if !at_end => return Ok(self.go_to(self.following_kind())),
+            Response::Continue if !at_end => return Ok(self.go_to(self.next_step())),
+            Response::Skip if !at_end => return Ok(self.go_to(self.next_step_kind())),
             Response::Quarantine(reason) => {
                 self.quarantine = Some(refusal::reason(&reason));
                 return Ok(None);
@@ -157,12 +157,12 @@ impl<'a> Conversation<'a> {
             Response::Header(change) => return self.change_header(change, size).map(|()| None),
             Response::Body(part) => return self.change_body(&part).map(|()| None),
             Response::Continue | Response::Skip | Response::Accept => {
-                return Ok(Some(Next::Done(self.passed())));
+                return Ok(Some(Next::Done(self.accepting_decision())));
             }
             Response::Discard => Verdict::Discard,
-            Response::Reject => self.refused(Reply::filter_rejected()),
-            Response::Defer => self.refused(Reply::filter_deferred()),
-            Response::Reply(said) => self.refused(refusal::reply(&said)?),
+            Response::Reject => self.rejection(Reply::filter_rejected()),
+            Response::Defer => self.rejection(Reply::filter_deferred()),
+            Response::Reply(text) => self.rejection(refusal::reply(&text)?),
         };
         let changes = Vec::new();
         Ok(Some(Next::Done(Decision { verdict, changes })))
@@ -199,7 +199,7 @@ impl<'a> Conversation<'a> {
         Ok(())
     }
 
-    fn passed(&mut self) -> Decision {
+    fn accepting_decision(&mut self) -> Decision {
         let mut changes = std::mem::take(&mut self.changes);
         changes.extend(self.body.take().map(|body| Change::Body(body.into())));
         let held = self.quarantine.take();
@@ -210,7 +210,7 @@ impl<'a> Conversation<'a> {
     }
 
     /// The one reply that is left refuses all recipients (RFC 5321 section 4.2.5), so the sender is told for whose sake.
-    fn refused(&self, reply: Reply) -> Verdict {
+    fn rejection(&self, reply: Reply) -> Verdict {
         let recipients = &self.session.envelope.recipients;
         Verdict::Refuse(match self.step {
             Step::Rcpt(number) if recipients.len() > 1 => {

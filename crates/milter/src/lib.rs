@@ -21,4 +21,4 @@ mod types;
 pub use chain::filter;
 pub use conversation::{Conversation, Decision, Next};
 pub use message::{Change, Message};
-pub use types::{Address, Error, Filtered, Milter, OnFailure, Run, SessionInfo, Verdict};
+pub use types::{Address, ChainResult, Error, Milter, MilterRun, OnFailure, SessionInfo, Verdict};

@@ -19,7 +19,7 @@ pub(crate) enum Stage {
 
 impl Stage {
     /// What a milter gets that asks for nothing.
-    pub fn usual(self) -> &'static str {
+    pub fn default_macros(self) -> &'static str {
         match self {
             Stage::Connect => {
                 "j v _ {daemon_name} {client_addr} {client_port} {client_name} {client_ptr} {client_resolve}"

@@ -9,7 +9,7 @@ use crate::types::Error;
 
 mod fields;
 
-use fields::Fields;
+use fields::EditableHeader;
 
 /// Content with CRLF line ends.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,7 +103,7 @@ impl Message {
         if changes.is_empty() {
             return Ok(self.clone());
         }
-        let mut fields = Fields::of(self);
+        let mut fields = EditableHeader::from_message(self);
         let mut body = self.body.clone();
         for change in changes {
             match change {
@@ -143,7 +143,7 @@ fn field_length(text: &[u8]) -> Option<usize> {
 
 /// The lines of a text, without their ends.
 fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    text.split_inclusive(|octet| *octet == b'\n').map(|line| {
+    text.split_inclusive(|byte| *byte == b'\n').map(|line| {
         let last = line.iter().rposition(|b| !matches!(b, b'\r' | b'\n'));
         &line[..last.map_or(0, |last| last + 1)]
     })

@@ -58,8 +58,8 @@ pub(crate) fn write(out: &mut Vec<u8>, letter: u8, fill: impl FnOnce(&mut Vec<u8
 
 /// Writes a string. A NUL within it would hide the rest from the milter, and becomes a space.
 pub(crate) fn string(out: &mut Vec<u8>, text: impl AsRef<[u8]>) {
-    let octets = text.as_ref().iter();
-    out.extend(octets.map(|octet| if *octet == 0 { b' ' } else { *octet }));
+    let bytes = text.as_ref().iter();
+    out.extend(bytes.map(|byte| if *byte == 0 { b' ' } else { *byte }));
     out.push(0);
 }
 
@@ -116,11 +116,11 @@ pub(crate) fn take(
         return Ok(None);
     }
     input.advance(LENGTH_BYTES + 1);
-    let response = parse(letter, Data(input.split_to(size).freeze()))?;
+    let response = parse(letter, PacketData(input.split_to(size).freeze()))?;
     Ok(Some((response, LENGTH_BYTES + 1 + size)))
 }
 
-fn parse(letter: u8, mut data: Data) -> Result<Response, Error> {
+fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
     Ok(match letter {
         b'O' => {
             // The actions that it asks for do not matter: rspamd asks for all, and uses those that it is configured to.
@@ -174,9 +174,9 @@ fn parse(letter: u8, mut data: Data) -> Result<Response, Error> {
 }
 
 /// What is left of a packet's data.
-struct Data(Bytes);
+struct PacketData(Bytes);
 
-impl Data {
+impl PacketData {
     fn number(&mut self) -> Result<u32, Error> {
         let number = self.0.try_get_u32();
         number.map_err(|_| Error::Protocol("a packet that is cut short"))

@@ -6,17 +6,17 @@ use crate::limits::{REASON_BYTES_MAX, REPLY_LINES_MAX};
 use crate::types::Error;
 
 /// The reply that a milter wrote, with an enhanced code of its class (RFC 2034 section 4). A refusal counts even if its form is wrong.
-pub(crate) fn reply(said: &[u8]) -> Result<Reply, Error> {
-    let usual = match said.first() {
+pub(crate) fn reply(raw: &[u8]) -> Result<Reply, Error> {
+    let default_reply = match raw.first() {
         Some(b'4') => Reply::filter_deferred(),
         Some(b'5') => Reply::filter_rejected(),
         _ => return Err(Error::Protocol("an SMTP reply that is no refusal")),
     };
-    let lines = said.split(|octet| *octet == b'\n');
+    let lines = raw.split(|byte| *byte == b'\n');
     let lines = lines.map_while(|line| ReplyLine::parse(line.trim_ascii_end()));
     let lines: Vec<_> = lines.take(REPLY_LINES_MAX).collect();
     let Some(code) = lines.first().map(|line| line.code) else {
-        return Ok(usual);
+        return Ok(default_reply);
     };
     let mut enhanced = None;
     let mut texts = Vec::new();
@@ -29,23 +29,23 @@ pub(crate) fn reply(said: &[u8]) -> Result<Reply, Error> {
         texts.push(if own.is_some() { tail } else { &text }.to_owned());
     }
     let text = match texts.iter().all(String::is_empty) {
-        true => usual.text,
+        true => default_reply.text,
         false => texts.join("\n").into(),
     };
-    Ok(Reply::new(code, enhanced.or(usual.enhanced), text))
+    Ok(Reply::new(code, enhanced.or(default_reply.enhanced), text))
 }
 
 /// The reason for a quarantine.
-pub(crate) fn reason(said: &[u8]) -> String {
-    printable(&said[..said.len().min(REASON_BYTES_MAX)])
+pub(crate) fn reason(raw: &[u8]) -> String {
+    printable(&raw[..raw.len().min(REASON_BYTES_MAX)])
 }
 
 /// The text of a reply is printable ASCII (RFC 5321 section 4.2).
-pub(crate) fn printable(said: &[u8]) -> String {
-    let shown = |octet: &u8| match *octet {
-        octet if octet.is_ascii_control() => ' ',
-        octet if octet.is_ascii() => char::from(octet),
+pub(crate) fn printable(raw: &[u8]) -> String {
+    let shown = |byte: &u8| match *byte {
+        byte if byte.is_ascii_control() => ' ',
+        byte if byte.is_ascii() => char::from(byte),
         _ => '?',
     };
-    said.iter().map(shown).collect()
+    raw.iter().map(shown).collect()
 }

@@ -103,7 +103,7 @@ pub enum Verdict {
 
 /// What a chain made of a message.
 #[derive(Debug)]
-pub struct Filtered {
+pub struct ChainResult {
     /// Of the whole chain.
     pub verdict: Verdict,
     /// With the changes of each milter that let it pass.
@@ -111,12 +111,12 @@ pub struct Filtered {
     /// It differs from what was given.
     pub changed: bool,
     /// One for each milter that was asked.
-    pub runs: Vec<Run>,
+    pub runs: Vec<MilterRun>,
 }
 
 /// What one milter said.
 #[derive(Debug)]
-pub struct Run {
+pub struct MilterRun {
     /// The milter's name.
     pub name: String,
     /// How long it took.
@@ -125,9 +125,9 @@ pub struct Run {
     pub result: Result<Verdict, Error>,
 }
 
-impl Run {
+impl MilterRun {
     /// The result as the label of a metric.
-    pub fn word(&self) -> &'static str {
+    pub fn metric_label(&self) -> &'static str {
         match &self.result {
             Ok(Verdict::Accept) => "accept",
             Ok(Verdict::Hold(_)) => "hold",

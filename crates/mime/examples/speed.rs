@@ -5,7 +5,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mime::{Look, Rewriter, Survey, Takes};
+use mime::{Analyzer, ContentScan, NextHopSupport, Rewriter};
 
 /// How long each figure is measured.
 const TIME: Duration = Duration::from_secs(1);
@@ -15,21 +15,21 @@ fn main() {
     let line = "The quick brown fox jumps over the lazy dog, and does so again and again.\r\n";
     let latin = line.replace("quick", "qu\u{ef}ck");
     let chinese = "\u{4f60}\u{597d}".repeat(20) + "\r\n";
-    for (name, line, octets) in [
+    for (name, line, bytes) in [
         ("10 KiB of ASCII", line, 10 << 10),
         ("1 MiB of ASCII", line, 1 << 20),
         ("1 MiB with a few umlauts", &latin, 1 << 20),
         ("1 MiB of Chinese", &chinese, 1 << 20),
     ] {
-        let message = head.to_owned() + &line.repeat(octets / line.len());
+        let message = head.to_owned() + &line.repeat(bytes / line.len());
         let message = message.as_bytes();
         let look = speed(message, || {
-            let mut look = Look::default();
+            let mut look = ContentScan::default();
             look.push(black_box(message));
-            black_box(look.is_taken(false));
+            black_box(look.is_acceptable(false));
         });
         let survey = || {
-            let mut survey = Survey::new(Takes::default());
+            let mut survey = Analyzer::new(NextHopSupport::default());
             survey.push(black_box(message));
             survey.finish()
         };
@@ -50,10 +50,10 @@ fn main() {
 
 fn speed(message: &[u8], mut once: impl FnMut()) -> f64 {
     let start = Instant::now();
-    let mut octets = 0;
+    let mut bytes = 0;
     while start.elapsed() < TIME {
         once();
-        octets += message.len();
+        bytes += message.len();
     }
-    octets as f64 / 1e6 / start.elapsed().as_secs_f64()
+    bytes as f64 / 1e6 / start.elapsed().as_secs_f64()
 }

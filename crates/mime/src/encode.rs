@@ -6,13 +6,13 @@ use base64::engine::general_purpose::STANDARD;
 /// Columns of an encoded line.
 const COLUMNS: usize = 76;
 /// Octets that fill a line of base64.
-const BASE64_OCTETS: usize = COLUMNS / 4 * 3;
+const BASE64_LINE_BYTES: usize = COLUMNS / 4 * 3;
 pub(crate) const HEXADECIMAL: &[u8; 16] = b"0123456789ABCDEF";
 
 /// `=XX`.
-pub(crate) fn escape(octet: u8, out: &mut Vec<u8>) {
+pub(crate) fn escape(byte: u8, out: &mut Vec<u8>) {
     let digit = |value: u8| HEXADECIMAL[usize::from(value & 15)];
-    out.extend_from_slice(&[b'=', digit(octet >> 4), digit(octet)]);
+    out.extend_from_slice(&[b'=', digit(byte >> 4), digit(byte)]);
 }
 
 /// How a body is written.
@@ -21,19 +21,19 @@ pub(crate) enum Encoder {
     /// Quoted-printable. What waits is a space, a tab or a carriage return: what follows it says how it is written.
     QuotedPrintable {
         column: usize,
-        waits: Option<u8>,
+        pending: Option<u8>,
     },
     Base64 {
         line: Vec<u8>,
         any: bool,
     },
     /// A body that calls itself quoted-printable and is not: only what is wrong in it is changed.
-    MendedQuotedPrintable {
+    RepairedQuotedPrintable {
         column: usize,
-        behind: usize,
+        since_equals: usize,
     },
     /// The same of base64, whose readers pass over everything that is no sign of it.
-    MendedBase64 {
+    RepairedBase64 {
         column: usize,
     },
     /// What stands beside parts, which has no encoding, and which hardly any program shows.
@@ -46,26 +46,26 @@ impl Encoder {
     pub(crate) fn quoted_printable() -> Encoder {
         Encoder::QuotedPrintable {
             column: 0,
-            waits: None,
+            pending: None,
         }
     }
 
     pub(crate) fn base64() -> Encoder {
         Encoder::Base64 {
-            line: Vec::with_capacity(BASE64_OCTETS),
+            line: Vec::with_capacity(BASE64_LINE_BYTES),
             any: false,
         }
     }
 
-    pub(crate) fn mended_quoted_printable() -> Encoder {
-        Encoder::MendedQuotedPrintable {
+    pub(crate) fn repaired_quoted_printable() -> Encoder {
+        Encoder::RepairedQuotedPrintable {
             column: 0,
-            behind: 3,
+            since_equals: 3,
         }
     }
 
-    pub(crate) fn mended_base64() -> Encoder {
-        Encoder::MendedBase64 { column: 0 }
+    pub(crate) fn repaired_base64() -> Encoder {
+        Encoder::RepairedBase64 { column: 0 }
     }
 
     pub(crate) fn masked() -> Encoder {
@@ -74,10 +74,10 @@ impl Encoder {
 
     pub(crate) fn push(&mut self, text: &[u8], out: &mut Vec<u8>) {
         match self {
-            Encoder::QuotedPrintable { column, waits } => {
+            Encoder::QuotedPrintable { column, pending } => {
                 let mut rest = text;
-                while let Some((octet, after)) = rest.split_first() {
-                    let run = if waits.is_none() {
+                while let Some((byte, after)) = rest.split_first() {
+                    let run = if pending.is_none() {
                         plain_run(rest, COLUMNS - 1 - *column)
                     } else {
                         0
@@ -87,30 +87,33 @@ impl Encoder {
                         *column += run;
                         rest = &rest[run..];
                     } else {
-                        quoted_printable(*octet, column, waits, out);
+                        quoted_printable(*byte, column, pending, out);
                         rest = after;
                     }
                 }
             }
             Encoder::Base64 { line, any } => {
                 let mut rest = text;
-                while line.len() + rest.len() >= BASE64_OCTETS {
-                    let (now, after) = rest.split_at(BASE64_OCTETS - line.len());
+                while line.len() + rest.len() >= BASE64_LINE_BYTES {
+                    let (now, after) = rest.split_at(BASE64_LINE_BYTES - line.len());
                     line.extend_from_slice(now);
                     base64_line(line, any, out);
                     rest = after;
                 }
                 line.extend_from_slice(rest);
             }
-            Encoder::MendedQuotedPrintable { column, behind } => {
-                for octet in text {
-                    mended(*octet, column, behind, out);
+            Encoder::RepairedQuotedPrintable {
+                column,
+                since_equals,
+            } => {
+                for byte in text {
+                    repair_byte(*byte, column, since_equals, out);
                 }
             }
-            Encoder::MendedBase64 { column } => {
-                for octet in text.iter().filter(|octet| (1..128).contains(*octet)) {
-                    let ends = matches!(octet, b'\r' | b'\n');
-                    if *octet == b'-' && matches!(*column, 0 | COLUMNS) {
+            Encoder::RepairedBase64 { column } => {
+                for byte in text.iter().filter(|byte| (1..128).contains(*byte)) {
+                    let ends = matches!(byte, b'\r' | b'\n');
+                    if *byte == b'-' && matches!(*column, 0 | COLUMNS) {
                         // It is no sign of base64, and at the beginning of a line perhaps a boundary.
                         continue;
                     }
@@ -119,22 +122,18 @@ impl Encoder {
                         *column = 0;
                     }
                     *column = if ends { 0 } else { *column + 1 };
-                    out.push(*octet);
+                    out.push(*byte);
                 }
             }
             Encoder::Masked { column } => {
-                for octet in text {
-                    if *column == crate::LINE_BYTES_MAX && *octet != b'\r' {
+                for byte in text {
+                    if *column == crate::LINE_BYTES_MAX && *byte != b'\r' {
                         // The space keeps the rest from looking like a delimiter.
                         out.extend_from_slice(b"\r\n ");
                         *column = 1;
                     }
-                    *column = if *octet == b'\n' { 0 } else { *column + 1 };
-                    out.push(if (1..128).contains(octet) {
-                        *octet
-                    } else {
-                        b'?'
-                    });
+                    *column = if *byte == b'\n' { 0 } else { *column + 1 };
+                    out.push(if (1..128).contains(byte) { *byte } else { b'?' });
                 }
             }
         }
@@ -145,8 +144,8 @@ impl Encoder {
         match self {
             Encoder::QuotedPrintable {
                 mut column,
-                waits: Some(octet),
-            } => escaped(octet, &mut column, out),
+                pending: Some(byte),
+            } => escaped(byte, &mut column, out),
             Encoder::Base64 { mut line, mut any } if !line.is_empty() => {
                 base64_line(&mut line, &mut any, out);
             }
@@ -159,10 +158,10 @@ fn base64_line(line: &mut Vec<u8>, any: &mut bool, out: &mut Vec<u8>) {
     if std::mem::replace(any, true) {
         out.extend_from_slice(b"\r\n");
     }
-    let mut signs = [0; COLUMNS];
+    let mut chars = [0; COLUMNS];
     // A line of so many octets fills the buffer and no more.
-    if let Ok(count) = STANDARD.encode_slice(&line, &mut signs) {
-        out.extend_from_slice(&signs[..count]);
+    if let Ok(count) = STANDARD.encode_slice(&line, &mut chars) {
+        out.extend_from_slice(&chars[..count]);
     }
     line.clear();
 }
@@ -176,65 +175,65 @@ fn plain_run(text: &[u8], room: usize) -> usize {
     near[..end.unwrap_or(near.len())].trim_ascii_end().len()
 }
 
-fn quoted_printable(octet: u8, column: &mut usize, waits: &mut Option<u8>, out: &mut Vec<u8>) {
-    match waits.take() {
-        Some(b'\r') if octet == b'\n' => {
+fn quoted_printable(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut Vec<u8>) {
+    match pending.take() {
+        Some(b'\r') if byte == b'\n' => {
             out.extend_from_slice(b"\r\n");
             *column = 0;
             return;
         }
         // White space at the end of a line is taken away by some hops.
-        Some(space @ (b' ' | b'\t')) if octet != b'\r' => {
+        Some(space @ (b' ' | b'\t')) if byte != b'\r' => {
             soft_break(1, column, out);
             out.push(space);
         }
         Some(other) => escaped(other, column, out),
         None => {}
     }
-    match octet {
-        b' ' | b'\t' | b'\r' => *waits = Some(octet),
+    match byte {
+        b' ' | b'\t' | b'\r' => *pending = Some(byte),
         // A boundary may stand here, and may not begin a line.
-        b'-' if *column == COLUMNS - 1 => escaped(octet, column, out),
-        b'!'..=b'~' if octet != b'=' => {
+        b'-' if *column == COLUMNS - 1 => escaped(byte, column, out),
+        b'!'..=b'~' if byte != b'=' => {
             soft_break(1, column, out);
-            out.push(octet);
+            out.push(byte);
         }
-        _ => escaped(octet, column, out),
+        _ => escaped(byte, column, out),
     }
 }
 
-fn escaped(octet: u8, column: &mut usize, out: &mut Vec<u8>) {
+fn escaped(byte: u8, column: &mut usize, out: &mut Vec<u8>) {
     soft_break(3, column, out);
-    escape(octet, out);
+    escape(byte, out);
 }
 
 /// Makes room for so many signs; one column is for the `=` that ends the line.
-fn soft_break(signs: usize, column: &mut usize, out: &mut Vec<u8>) {
-    if *column + signs > COLUMNS - 1 {
+fn soft_break(chars: usize, column: &mut usize, out: &mut Vec<u8>) {
+    if *column + chars > COLUMNS - 1 {
         out.extend_from_slice(b"=\r\n");
         *column = 0;
     }
-    *column += signs;
+    *column += chars;
 }
 
-/// `behind`: signs since the last `=`, behind which two belong to it.
-fn mended(octet: u8, column: &mut usize, behind: &mut usize, out: &mut Vec<u8>) {
-    let ends = matches!(octet, b'\r' | b'\n');
+/// `since_equals`: signs since the last `=`, behind which two belong to it.
+fn repair_byte(byte: u8, column: &mut usize, since_equals: &mut usize, out: &mut Vec<u8>) {
+    let ends = matches!(byte, b'\r' | b'\n');
     // Lines that are longer than they should be, and not too long for anybody, stay whole.
-    let breaks = *column >= crate::LINE_BYTES_MAX - 10 && *behind > 2 && !ends;
+    let breaks = *column >= crate::LINE_BYTES_MAX - 10 && *since_equals > 2 && !ends;
     if breaks {
         out.extend_from_slice(b"=\r\n");
         *column = 0;
     }
-    if octet.is_ascii() && octet != 0 && !(breaks && octet == b'-') {
-        out.push(octet);
+    if byte.is_ascii() && byte != 0 && !(breaks && byte == b'-') {
+        out.push(byte);
         *column = if ends { 0 } else { *column + 1 };
-        *behind = if octet == b'=' { 0 } else { *behind };
-        *behind = behind.saturating_add(1);
+        *since_equals = if byte == b'=' { 0 } else { *since_equals };
+        *since_equals = since_equals.saturating_add(1);
     } else {
-        escape(octet, out);
+        escape(byte, out);
         *column += 3;
-        *behind = 3;
+        *since_equals = 3;
     }
 }
 
@@ -266,7 +265,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_octet_comes_back_from_short_lines(
+        fn encodings_round_trip_with_short_lines(
             pieces in proptest::collection::vec(prop_oneof![
                 Just(b"\r\n".to_vec()), Just(b" ".to_vec()), Just(b"=".to_vec()), Just(b"\r".to_vec()), Just(b"\n".to_vec()),
                 proptest::collection::vec(any::<u8>(), 0..80), Just(b"word word".to_vec()), Just(vec![b'x'; 75]),
@@ -287,8 +286,8 @@ mod tests {
     }
 
     #[test]
-    fn what_claims_to_be_encoded_is_mended_where_it_must_be() {
-        let quoted = Encoder::mended_quoted_printable;
+    fn invalid_encoded_bodies_are_repaired_minimally() {
+        let quoted = Encoder::repaired_quoted_printable;
         let right = "a =3D b=\r\n c\r\n";
         assert_eq!(encoded(quoted(), right.as_bytes(), 3), right);
         assert_eq!(
@@ -303,7 +302,7 @@ mod tests {
                 .all(|line| line.len() <= crate::LINE_BYTES_MAX)
         );
 
-        let mend = Encoder::mended_base64;
+        let mend = Encoder::repaired_base64;
         let right = format!("{}\r\nQUJD\r\n", "QUJD".repeat(19));
         assert_eq!(encoded(mend(), right.as_bytes(), 5), right);
         let text = encoded(mend(), "QU\u{fc}JD".repeat(1000).as_bytes(), 77);

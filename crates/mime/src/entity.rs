@@ -23,7 +23,7 @@ const ASCII: [&str; 5] = ["us-ascii", "ansi_x3.4-1968", "ascii", "iso646-us", "6
 
 /// Where a header block stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum HeaderContext {
     /// It is that of a message.
     Message,
     /// It is that of a part.
@@ -38,7 +38,7 @@ pub(crate) enum Place {
 
 /// What a body is.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum BodyKind {
     /// Parts between lines with this boundary.
     Multipart {
         boundary: Vec<u8>,
@@ -72,7 +72,7 @@ pub(crate) enum Charset {
     /// Nothing, or US-ASCII. Of plain text nothing else is known.
     Missing,
     /// Nothing, but the text itself may: HTML and XML do.
-    PerhapsInside,
+    MaybeInBody,
 }
 
 /// How a body is encoded.
@@ -89,7 +89,7 @@ pub(crate) enum Encoding {
 /// A message or part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Entity {
-    pub(crate) kind: Kind,
+    pub(crate) kind: BodyKind,
     pub(crate) encoding: Encoding,
     pub(crate) is_message: bool,
 }
@@ -97,28 +97,28 @@ pub(crate) struct Entity {
 impl Entity {
     /// Whether both header and body pass unchanged.
     pub(crate) fn is_copied(&self, forces_ascii: bool) -> bool {
-        self.kind == Kind::Sealed || self.kind == Kind::Opaque && !forces_ascii
+        self.kind == BodyKind::Sealed || self.kind == BodyKind::Opaque && !forces_ascii
     }
 
     /// `None`: two readers could understand it in two ways, or it has too many parameters.
-    pub(crate) fn read(block: &[u8], place: Place) -> Option<Entity> {
-        let is_message = matches!(place, Place::Message | Place::Flat);
+    pub(crate) fn read(block: &[u8], place: HeaderContext) -> Option<Entity> {
+        let is_message = matches!(place, HeaderContext::Message | HeaderContext::Flat);
         let of = |kind, encoding| Entity {
             kind,
             encoding,
             is_message,
         };
-        if place == Place::Sealed || is_message && is_signed(block) {
-            return Some(of(Kind::Sealed, Encoding::None));
+        if place == HeaderContext::Sealed || is_message && is_signed(block) {
+            return Some(of(BodyKind::Sealed, Encoding::None));
         }
-        if place == Place::Flat {
+        if place == HeaderContext::Flat {
             let mut search = SealSearch::default();
             let types = fields(block).filter(|field| field.is(b"Content-Type"));
             types.for_each(|field| search.push(field.value));
             let kind = if search.found {
-                Kind::SealedBody
+                BodyKind::SealedBody
             } else {
-                Kind::Opaque
+                BodyKind::Opaque
             };
             return Some(of(kind, Encoding::None));
         }
@@ -144,24 +144,24 @@ impl Entity {
         let kind = match media_type.split_once('/') {
             // `(a comment) multipart/mixed`, `multipart-mixed`: some readers find parts in it.
             _ if !is_multipart && !media_type.starts_with("text/") && has_boundary(&parameters) => {
-                Kind::Opaque
+                BodyKind::Opaque
             }
-            _ if media_type.is_empty() && place == Place::Digest => Kind::Message,
-            None => Kind::Text(Charset::Missing),
+            _ if media_type.is_empty() && place == HeaderContext::Digest => BodyKind::Message,
+            None => BodyKind::Text(Charset::Missing),
             Some(("multipart", subtype)) => multipart(subtype, &parameters),
-            Some(("message", "rfc822" | "global" | "news")) => Kind::Message,
+            Some(("message", "rfc822" | "global" | "news")) => BodyKind::Message,
             // A piece of a message, and one that lies elsewhere.
-            Some(("message", "partial" | "external-body")) => Kind::Opaque,
-            Some(("message", _)) => Kind::Fields,
-            Some(("application", "pkcs7-mime" | "x-pkcs7-mime")) => Kind::SealedBody,
-            Some(("text", subtype)) => Kind::Text(charset(subtype, &parameters)),
-            Some(_) => Kind::Other,
+            Some(("message", "partial" | "external-body")) => BodyKind::Opaque,
+            Some(("message", _)) => BodyKind::Fields,
+            Some(("application", "pkcs7-mime" | "x-pkcs7-mime")) => BodyKind::SealedBody,
+            Some(("text", subtype)) => BodyKind::Text(charset(subtype, &parameters)),
+            Some(_) => BodyKind::Other,
         };
         Some(match (kind, encoding) {
             (kind, Encoding::None) => of(kind, encoding),
             // A multipart cannot be encoded (RFC 2045 section 6.4), so the label is ignored.
-            (kind @ Kind::Multipart { .. }, _) => of(kind, Encoding::None),
-            (Kind::Message, _) => of(Kind::Other, encoding),
+            (kind @ BodyKind::Multipart { .. }, _) => of(kind, Encoding::None),
+            (BodyKind::Message, _) => of(BodyKind::Other, encoding),
             (kind, _) => of(kind, encoding),
         })
     }
@@ -201,7 +201,7 @@ fn has_boundary(parameters: &[Parameter]) -> bool {
         .any(|one| one.name.split('*').next() == Some("boundary"))
 }
 
-fn multipart(subtype: &str, parameters: &[Parameter]) -> Kind {
+fn multipart(subtype: &str, parameters: &[Parameter]) -> BodyKind {
     let mut all = parameters.iter().filter(|one| one.name == "boundary");
     let boundary = all.next();
     let boundary = boundary.map_or(&b""[..], |one| one.value.trim_ascii_end());
@@ -216,17 +216,17 @@ fn multipart(subtype: &str, parameters: &[Parameter]) -> Kind {
         _ => 0,
     };
     if is_usable {
-        Kind::Multipart {
+        BodyKind::Multipart {
             boundary: boundary.to_vec(),
             is_digest: subtype == "digest",
             sealed_parts,
         }
     } else if sealed_parts > 0 {
-        Kind::SealedBody
+        BodyKind::SealedBody
     } else if has_boundary(parameters) {
-        Kind::Opaque
+        BodyKind::Opaque
     } else {
-        Kind::NoParts
+        BodyKind::NoParts
     }
 }
 
@@ -239,7 +239,7 @@ fn charset(subtype: &str, parameters: &[Parameter]) -> Charset {
     };
     match declared {
         Some(one) if !one.value.is_empty() && !is_ascii(one) => Charset::Declared,
-        None if subtype != "plain" => Charset::PerhapsInside,
+        None if subtype != "plain" => Charset::MaybeInBody,
         _ => Charset::Missing,
     }
 }
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     fn read(block: &str) -> Option<Entity> {
-        Entity::read(block.as_bytes(), Place::Message)
+        Entity::read(block.as_bytes(), HeaderContext::Message)
     }
 
     #[test]
@@ -259,7 +259,7 @@ mod tests {
             "From: a@b\r\ndkim-signature : v=1\r\n",
             "ARC-Seal: i=1\r\n",
         ] {
-            assert_eq!(read(sealed).unwrap().kind, Kind::Sealed, "{sealed}");
+            assert_eq!(read(sealed).unwrap().kind, BodyKind::Sealed, "{sealed}");
         }
         assert!(!is_signed(b"Subject: x\r\n DKIM-Signature: y\r\n"));
     }
@@ -281,7 +281,7 @@ mod tests {
             ),
             (
                 "content-type: TEXT/HTML\r\ncontent-transfer-encoding: Quoted-Printable;\r\n",
-                Charset::PerhapsInside,
+                Charset::MaybeInBody,
                 Encoding::QuotedPrintable,
             ),
             (
@@ -293,13 +293,13 @@ mod tests {
             let found = read(block).unwrap();
             assert_eq!(
                 (found.kind, found.encoding),
-                (Kind::Text(charset), encoding)
+                (BodyKind::Text(charset), encoding)
             );
         }
     }
 
     #[test]
-    fn fields_that_contradict_each_other_are_unclear() {
+    fn conflicting_fields_are_ambiguous() {
         let twice = "Content-Transfer-Encoding: 8bit\r\n".repeat(2);
         assert!(read(&twice).is_some());
         assert_eq!(

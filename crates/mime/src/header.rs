@@ -3,8 +3,8 @@
 use memchr::{memchr, memchr_iter};
 
 use crate::field;
-use crate::look::Look;
-use crate::{LINE_BYTES_MAX, Takes};
+use crate::look::ContentScan;
+use crate::{LINE_BYTES_MAX, NextHopSupport};
 
 /// A field, as it stands.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,7 @@ impl Field<'_> {
 
 /// What a header block says of a body that is encoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Change {
+pub(crate) struct HeaderChange {
     /// The new Content-Transfer-Encoding.
     pub(crate) encoding: Option<&'static str>,
     /// The character set of a text that declares none.
@@ -61,10 +61,10 @@ pub fn fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
 }
 
 /// A block or field has octets that the next hop does not take.
-pub(crate) fn is_too_much(text: &[u8], takes: Takes) -> bool {
-    let mut look = Look::default();
+pub(crate) fn needs_conversion(text: &[u8], support: NextHopSupport) -> bool {
+    let mut look = ContentScan::default();
     look.push(text);
-    look.long_line() || look.eight_bit() && !(takes.utf8_header && is_utf8(text))
+    look.long_line() || look.eight_bit() && !(support.utf8_header && is_utf8(text))
 }
 
 /// SMTPUTF8 is for UTF-8 (RFC 6532): older character sets in a header are read by chance, wherever they go.
@@ -84,7 +84,12 @@ pub fn has_utf8_header(message: &[u8]) -> bool {
 }
 
 /// Writes a block without its empty line.
-pub(crate) fn rewrite(block: &[u8], takes: Takes, change: Change, out: &mut Vec<u8>) {
+pub(crate) fn rewrite(
+    block: &[u8],
+    support: NextHopSupport,
+    change: HeaderChange,
+    out: &mut Vec<u8>,
+) {
     let (mut typed, mut encoded, mut versioned) = (false, false, false);
     for one in fields(block) {
         versioned |= one.is(b"MIME-Version");
@@ -98,7 +103,7 @@ pub(crate) fn rewrite(block: &[u8], takes: Takes, change: Change, out: &mut Vec<
                     encoding_field("7bit", out);
                 }
                 // An encoded word could change which encoding a reader finds here.
-                None if is_too_much(one.whole, takes) => mask(one.whole, out),
+                None if needs_conversion(one.whole, support) => mask(one.whole, out),
                 None => out.extend_from_slice(one.whole),
             }
         } else if is_type && change.as_text {
@@ -108,7 +113,7 @@ pub(crate) fn rewrite(block: &[u8], takes: Takes, change: Change, out: &mut Vec<
             if !std::mem::replace(&mut typed, true) {
                 field::parameters::write(one, Some(charset), out);
             }
-        } else if !is_too_much(one.whole, takes) {
+        } else if !needs_conversion(one.whole, support) {
             out.extend_from_slice(one.whole);
         } else if one.name.is_ascii() {
             field::rewrite(one, change.forces_ascii, out);
@@ -133,16 +138,16 @@ pub(crate) fn rewrite(block: &[u8], takes: Takes, change: Change, out: &mut Vec<
 /// Upper bound on the bytes that [`rewrite`] adds to a header block for the transfer encoding
 /// and charset.
 pub(crate) fn growth_if_encoded(block: &[u8]) -> usize {
-    let longest = Change {
+    let longest = HeaderChange {
         encoding: Some("quoted-printable"),
         charset: Some("windows-1252"),
         version: true,
-        ..Change::default()
+        ..HeaderChange::default()
     };
     let content_type = fields(block).find(|field| field.is(b"Content-Type"));
     let before = content_type.map_or(&b""[..], |field| field.whole);
     let mut after = Vec::new();
-    rewrite(before, Takes::default(), longest, &mut after);
+    rewrite(before, NextHopSupport::default(), longest, &mut after);
     after.len().saturating_sub(before.len())
 }
 

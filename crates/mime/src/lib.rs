@@ -23,7 +23,7 @@
 //!
 //! A message beyond the limits below, or one that two readers could understand in two ways, gets an empty plan: it is sent as it is.
 //! Only for a next hop that takes no 8-bit bytes is its body encoded as one text
-//! ([`Survey::for_next_hop`]).
+//! ([`Analyzer::for_next_hop`]).
 
 mod encode;
 mod entity;
@@ -37,10 +37,10 @@ mod walk;
 
 pub use entity::is_signed;
 pub use header::{Field, fields, has_utf8_header};
-pub use look::Look;
+pub use look::ContentScan;
 pub use parts::{Part, Parts};
 pub use rewrite::Rewriter;
-pub use survey::{Plan, Survey};
+pub use survey::{Analyzer, ConversionPlan};
 
 /// Octets of a line without its end (RFC 5321 section 4.5.3.1.6).
 pub const LINE_BYTES_MAX: usize = 998;
@@ -70,7 +70,7 @@ pub fn converted_bytes_max(bytes: u64) -> u64 {
 
 /// What a next hop takes. Lines above 998 octets are never sent: any host may refuse or break them, and none says so beforehand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Takes {
+pub struct NextHopSupport {
     /// Octets above 127 in bodies (8BITMIME).
     pub eight_bit: bool,
     /// UTF-8 in header fields (SMTPUTF8).

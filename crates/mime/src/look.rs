@@ -9,7 +9,7 @@ const WHOLE_LINE_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 
 /// Finds out whether a message, which comes in pieces, has anything that a next hop may not take.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Look {
+pub struct ContentScan {
     eight_bit: bool,
     long: bool,
     has_nul: bool,
@@ -17,7 +17,7 @@ pub struct Look {
     line: usize,
 }
 
-impl Look {
+impl ContentScan {
     /// Takes the next piece.
     pub fn push(&mut self, piece: &[u8]) {
         self.eight_bit |= !piece.is_ascii();
@@ -26,7 +26,7 @@ impl Look {
     }
 
     /// It can be sent as it is to who takes octets above 127, or does not. Nobody need take NUL (RFC 5322 section 4) or long lines.
-    pub fn is_taken(&self, eight_bit: bool) -> bool {
+    pub fn is_acceptable(&self, eight_bit: bool) -> bool {
         !self.long && !self.has_nul && (eight_bit || !self.eight_bit)
     }
 
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_line_is_found_in_any_pieces() {
+    fn detects_long_line_at_any_chunk_size() {
         let longest = "x".repeat(LINE_BYTES_MAX);
         for (text, long) in [
             (String::new(), false),
@@ -76,16 +76,16 @@ mod tests {
             ("short\r\n".repeat(1000), false),
         ] {
             for piece in [1, 7, 999, 1000, 1001, 10_000] {
-                let mut look = Look::default();
-                text.as_bytes().chunks(piece).for_each(|one| look.push(one));
-                assert_eq!(look.long_line(), long, "{} in {piece}", text.len());
-                assert!(!look.eight_bit());
+                let mut scan = ContentScan::default();
+                text.as_bytes().chunks(piece).for_each(|one| scan.push(one));
+                assert_eq!(scan.long_line(), long, "{} in {piece}", text.len());
+                assert!(!scan.eight_bit());
             }
         }
-        let mut look = Look::default();
-        look.push("a\u{fc}b".as_bytes());
-        assert!(look.eight_bit() && look.is_taken(true) && !look.is_taken(false));
-        look.push(b"a\0b");
-        assert!(!look.is_taken(true));
+        let mut scan = ContentScan::default();
+        scan.push("a\u{fc}b".as_bytes());
+        assert!(scan.eight_bit() && scan.is_acceptable(true) && !scan.is_acceptable(false));
+        scan.push(b"a\0b");
+        assert!(!scan.is_acceptable(true));
     }
 }

@@ -1,9 +1,9 @@
 //! The parts of a message that is in memory, for callers that inspect it and change nothing.
 
-use crate::entity::{Entity, Kind};
+use crate::entity::{BodyKind, Entity};
 use crate::field::parameters;
 use crate::header::fields;
-use crate::walk::{Visitor, Walk};
+use crate::walk::{MimeParser, Visitor};
 
 /// A part that is not a multipart. An attached message is one part.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,11 +31,11 @@ pub struct Parts {
 
 impl Parts {
     /// Returns `None` if the structure is ambiguous or exceeds the limits of this crate.
-    pub fn of(message: &[u8]) -> Option<Parts> {
-        let (mut walk, mut collector) = (Walk::inspecting(), Collector::default());
+    pub fn parse(message: &[u8]) -> Option<Parts> {
+        let (mut walk, mut collector) = (MimeParser::inspecting(), Collector::default());
         walk.push(message, &mut collector);
         walk.finish(&mut collector);
-        (!walk.is_unclear()).then_some(Parts {
+        (!walk.is_ambiguous()).then_some(Parts {
             leaves: collector.leaves,
             // A complete multipart has one preamble and one epilogue.
             is_complete: collector.preambles_and_epilogues == 2 * collector.multiparts,
@@ -64,7 +64,7 @@ impl Visitor for Collector {
             return;
         }
         let media_type = match declared.as_str() {
-            "" if entity.kind == Kind::Message => "message/rfc822",
+            "" if entity.kind == BodyKind::Message => "message/rfc822",
             "" => "text/plain",
             declared => declared,
         };
@@ -78,7 +78,7 @@ impl Visitor for Collector {
         });
     }
 
-    fn beside(&mut self) {
+    fn preamble_or_epilogue(&mut self) {
         self.preambles_and_epilogues += 1;
     }
 
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn signed_messages_are_entered_and_attached_ones_are_not() {
-        let parts = Parts::of(MESSAGE.as_bytes()).unwrap();
+        let parts = Parts::parse(MESSAGE.as_bytes()).unwrap();
         let html = Part {
             media_type: "text/html".into(),
             charset: Some("utf-8".into()),
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn a_multipart_needs_a_boundary_and_its_closing_delimiter() {
         for missing in ["--b--\r\n", "; boundary=b"] {
-            let parts = Parts::of(MESSAGE.replace(missing, "").as_bytes()).unwrap();
+            let parts = Parts::parse(MESSAGE.replace(missing, "").as_bytes()).unwrap();
             assert!(!parts.is_complete, "{missing}");
         }
     }

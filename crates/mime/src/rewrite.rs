@@ -3,30 +3,30 @@
 use std::sync::Arc;
 
 use crate::encode::Encoder;
-use crate::entity::{Entity, Kind};
-use crate::header::{self, Change};
-use crate::survey::{Action, Plan};
-use crate::walk::{Visitor, Walk};
+use crate::entity::{BodyKind, Entity};
+use crate::header::{self, HeaderChange};
+use crate::survey::{Action, ConversionPlan};
+use crate::walk::{MimeParser, Visitor};
 
 /// Writes a message anew, by the plan that was made for it. It comes in pieces again, which may be others.
 #[derive(Debug)]
 pub struct Rewriter {
-    walk: Walk,
+    walk: MimeParser,
     writer: Writer,
     /// What was given so far ends with a line end.
-    is_whole: bool,
+    ends_with_newline: bool,
 }
 
 impl Rewriter {
     /// For a plan that is needed.
-    pub fn new(plan: Arc<Plan>) -> Rewriter {
+    pub fn new(plan: Arc<ConversionPlan>) -> Rewriter {
         Rewriter {
             walk: if plan.is_flat {
-                Walk::flat()
+                MimeParser::flat()
             } else {
-                Walk::default()
+                MimeParser::default()
             },
-            is_whole: true,
+            ends_with_newline: true,
             writer: Writer {
                 plan,
                 done: 0,
@@ -42,29 +42,31 @@ impl Rewriter {
         // Most messages grow by a little; what grows more is moved once.
         self.writer.out.reserve(piece.len() + piece.len() / 8);
         self.walk.push(piece, &mut self.writer);
-        self.give()
+        self.take_output()
     }
 
     /// The message ends here. Gives the rest, with a line end behind a body that has none of its own.
     pub fn finish(mut self) -> Vec<u8> {
         self.walk.finish(&mut self.writer);
-        let mut out = self.give();
-        if !self.is_whole {
+        let mut out = self.take_output();
+        if !self.ends_with_newline {
             out.extend_from_slice(b"\r\n");
         }
         out
     }
 
-    fn give(&mut self) -> Vec<u8> {
+    fn take_output(&mut self) -> Vec<u8> {
         let out = std::mem::take(&mut self.writer.out);
-        self.is_whole = out.last().map_or(self.is_whole, |last| *last == b'\n');
+        self.ends_with_newline = out
+            .last()
+            .map_or(self.ends_with_newline, |last| *last == b'\n');
         out
     }
 }
 
 #[derive(Debug)]
 struct Writer {
-    plan: Arc<Plan>,
+    plan: Arc<ConversionPlan>,
     /// Actions that lie behind.
     done: usize,
     events: u32,
@@ -94,25 +96,25 @@ impl Visitor for Writer {
             return self.out.extend_from_slice(blank.unwrap_or_default());
         }
         let change = action.map(Action::change).unwrap_or_default();
-        let is_tree = matches!(entity.kind, Kind::Multipart { .. });
-        let change = Change {
+        let is_tree = matches!(entity.kind, BodyKind::Multipart { .. });
+        let change = HeaderChange {
             version: entity.is_message && (change.encoding.is_some() || is_tree),
             is_ascii: self.plan.is_ascii,
             forces_ascii: self.plan.forces_ascii,
             ..change
         };
-        header::rewrite(fields, self.plan.takes, change, &mut self.out);
+        header::rewrite(fields, self.plan.support, change, &mut self.out);
         self.out.extend_from_slice(blank.unwrap_or(b"\r\n"));
     }
 
-    fn beside(&mut self) {
+    fn preamble_or_epilogue(&mut self) {
         self.begin();
     }
 
-    fn text(&mut self, octets: &[u8]) {
+    fn text(&mut self, bytes: &[u8]) {
         match &mut self.encoder {
-            None => self.out.extend_from_slice(octets),
-            Some(encoder) => encoder.push(octets, &mut self.out),
+            None => self.out.extend_from_slice(bytes),
+            Some(encoder) => encoder.push(bytes, &mut self.out),
         }
     }
 

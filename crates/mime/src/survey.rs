@@ -1,11 +1,11 @@
 //! The first reading: what has to change.
 
 use crate::encode::Encoder;
-use crate::entity::{Charset, Encoding, Entity, Kind, SealSearch};
-use crate::header::{self, Change, is_too_much};
-use crate::look::Look;
-use crate::walk::{Visitor, Walk};
-use crate::{HEADER_GROWTH_BYTES, HEADER_GROWTH_FACTOR, Takes};
+use crate::entity::{BodyKind, Charset, Encoding, Entity, SealSearch};
+use crate::header::{self, HeaderChange, needs_conversion};
+use crate::look::ContentScan;
+use crate::walk::{MimeParser, Visitor};
+use crate::{HEADER_GROWTH_BYTES, HEADER_GROWTH_FACTOR, NextHopSupport};
 
 /// Octets of a text in which it may name its character set (HTML: "within the first 1024 bytes").
 const PROLOGUE_BYTES: usize = 1024;
@@ -17,7 +17,7 @@ pub(crate) enum Action {
     QuotedPrintable(Option<&'static str>),
     Base64(Option<&'static str>),
     /// It is encoded already, with faults.
-    Mend(Encoding),
+    Repair(Encoding),
     /// Its structure is broken, so it becomes quoted-printable plain text in this character set.
     AsText(Option<&'static str>),
     /// It stands beside parts, or is uuencoded.
@@ -29,44 +29,44 @@ impl Action {
         match self {
             Action::QuotedPrintable(_) | Action::AsText(_) => Encoder::quoted_printable(),
             Action::Base64(_) => Encoder::base64(),
-            Action::Mend(Encoding::Base64) => Encoder::mended_base64(),
-            Action::Mend(_) => Encoder::mended_quoted_printable(),
+            Action::Repair(Encoding::Base64) => Encoder::repaired_base64(),
+            Action::Repair(_) => Encoder::repaired_quoted_printable(),
             Action::Mask => Encoder::masked(),
         }
     }
 
-    pub(crate) fn change(self) -> Change {
+    pub(crate) fn change(self) -> HeaderChange {
         let (encoding, charset) = match self {
             Action::QuotedPrintable(charset) | Action::AsText(charset) => {
                 (Some("quoted-printable"), charset)
             }
             Action::Base64(charset) => (Some("base64"), charset),
-            Action::Mend(_) | Action::Mask => (None, None),
+            Action::Repair(_) | Action::Mask => (None, None),
         };
-        Change {
+        HeaderChange {
             encoding,
             charset,
             as_text: matches!(self, Action::AsText(_)),
-            ..Change::default()
+            ..HeaderChange::default()
         }
     }
 }
 
 /// What a message needs for next hops of one kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
-    pub(crate) takes: Takes,
+pub struct ConversionPlan {
+    pub(crate) support: NextHopSupport,
     /// By the number of the event that begins the body.
     pub(crate) actions: Vec<(u32, Action)>,
     is_needed: bool,
     pub(crate) is_ascii: bool,
-    /// See [`Survey::for_next_hop`].
+    /// See [`Analyzer::for_next_hop`].
     pub(crate) forces_ascii: bool,
-    /// The plan was made with [`Walk::flat`].
+    /// The plan was made with [`MimeParser::flat`].
     pub(crate) is_flat: bool,
 }
 
-impl Plan {
+impl ConversionPlan {
     /// Something changes. Otherwise the message is sent as it is, be it that nothing needs to change or that nothing may.
     pub fn is_needed(&self) -> bool {
         self.is_needed
@@ -75,21 +75,21 @@ impl Plan {
 
 /// Reads a message, which comes in pieces, and makes a plan.
 #[derive(Debug)]
-pub struct Survey {
-    walk: Walk,
-    findings: Findings,
+pub struct Analyzer {
+    walk: MimeParser,
+    findings: PlanBuilder,
     /// A second reading that ignores the parts, in case they turn out to be unclear.
-    flat: Option<Box<(Walk, Findings)>>,
+    flat: Option<Box<(MimeParser, PlanBuilder)>>,
     message_bytes: u64,
 }
 
-impl Survey {
+impl Analyzer {
     /// For next hops that take so much. Keeps 8-bit bytes where the only way to remove them would
     /// change an address or hide parts from a reader.
-    pub fn new(takes: Takes) -> Survey {
-        Survey {
-            walk: Walk::default(),
-            findings: Findings::new(takes, false),
+    pub fn new(support: NextHopSupport) -> Analyzer {
+        Analyzer {
+            walk: MimeParser::default(),
+            findings: PlanBuilder::new(support, false),
             flat: None,
             message_bytes: 0,
         }
@@ -97,14 +97,17 @@ impl Survey {
 
     /// For one known next hop. If it takes only seven bits, 8-bit bytes are also removed from
     /// addresses and from broken structures, unless they are signed or encrypted.
-    pub fn for_next_hop(takes: Takes) -> Survey {
-        if takes.eight_bit {
-            return Survey::new(takes);
+    pub fn for_next_hop(support: NextHopSupport) -> Analyzer {
+        if support.eight_bit {
+            return Analyzer::new(support);
         }
-        Survey {
-            findings: Findings::new(takes, true),
-            flat: Some(Box::new((Walk::flat(), Findings::new(takes, true)))),
-            ..Survey::new(takes)
+        Analyzer {
+            findings: PlanBuilder::new(support, true),
+            flat: Some(Box::new((
+                MimeParser::flat(),
+                PlanBuilder::new(support, true),
+            ))),
+            ..Analyzer::new(support)
         }
     }
 
@@ -118,15 +121,15 @@ impl Survey {
     }
 
     /// The message ends here.
-    pub fn finish(self) -> Plan {
+    pub fn finish(self) -> ConversionPlan {
         if let Some(plan) = self.findings.plan(self.walk, self.message_bytes) {
             return plan;
         }
         let Some((walk, findings)) = self.flat.map(|flat| *flat) else {
-            return Plan::default();
+            return ConversionPlan::default();
         };
         let plan = findings.plan(walk, self.message_bytes).unwrap_or_default();
-        Plan {
+        ConversionPlan {
             is_flat: true,
             ..plan
         }
@@ -149,12 +152,12 @@ enum Body {
 }
 
 #[derive(Debug)]
-struct Findings {
-    takes: Takes,
+struct PlanBuilder {
+    support: NextHopSupport,
     forces_ascii: bool,
     events: u32,
     body: Body,
-    measure: Measure,
+    measure: BodyStats,
     actions: Vec<(u32, Action)>,
     is_needed: bool,
     /// Octets above 127 will be in the result.
@@ -165,14 +168,14 @@ struct Findings {
     growth_if_encoded: u64,
 }
 
-impl Findings {
-    fn new(takes: Takes, forces_ascii: bool) -> Findings {
-        Findings {
-            takes,
+impl PlanBuilder {
+    fn new(support: NextHopSupport, forces_ascii: bool) -> PlanBuilder {
+        PlanBuilder {
+            support,
             forces_ascii,
             events: 0,
             body: Body::Beside,
-            measure: Measure::default(),
+            measure: BodyStats::default(),
             actions: Vec::new(),
             is_needed: false,
             eight_bit_stays: false,
@@ -182,14 +185,14 @@ impl Findings {
     }
 
     /// Ends the reading. `None`: the message is unclear, or beyond a limit.
-    fn plan(mut self, mut walk: Walk, message_bytes: u64) -> Option<Plan> {
+    fn plan(mut self, mut walk: MimeParser, message_bytes: u64) -> Option<ConversionPlan> {
         walk.finish(&mut self);
         let growth_max = HEADER_GROWTH_FACTOR * message_bytes + HEADER_GROWTH_BYTES;
-        if walk.is_unclear() || self.header_growth > growth_max {
+        if walk.is_ambiguous() || self.header_growth > growth_max {
             return None;
         }
-        Some(Plan {
-            takes: self.takes,
+        Some(ConversionPlan {
+            support: self.support,
             actions: self.actions,
             is_needed: self.is_needed,
             is_ascii: !self.eight_bit_stays,
@@ -199,24 +202,24 @@ impl Findings {
     }
 }
 
-impl Visitor for Findings {
+impl Visitor for PlanBuilder {
     fn entity(&mut self, entity: &Entity, fields: &[u8], _: Option<&[u8]>) {
         self.events += 1;
-        self.measure = Measure::default();
+        self.measure = BodyStats::default();
         let is_copied = entity.is_copied(self.forces_ascii);
         self.body = match (&entity.kind, entity.encoding) {
             _ if is_copied => Body::Sealed,
-            (Kind::SealedBody, _) => Body::Sealed,
+            (BodyKind::SealedBody, _) => Body::Sealed,
             (
-                Kind::Multipart {
+                BodyKind::Multipart {
                     sealed_parts: 0, ..
                 },
                 _,
             ) => Body::Preamble,
-            (Kind::NoParts, _) => Body::NoParts,
-            (Kind::Opaque, _) => Body::Opaque,
-            (Kind::Text(charset), Encoding::None) => Body::Text(*charset),
-            (Kind::Fields, Encoding::None) => Body::Fields,
+            (BodyKind::NoParts, _) => Body::NoParts,
+            (BodyKind::Opaque, _) => Body::Opaque,
+            (BodyKind::Text(charset), Encoding::None) => Body::Text(*charset),
+            (BodyKind::Fields, Encoding::None) => Body::Fields,
             (_, Encoding::None) => Body::Other,
             (_, encoding) => Body::Encoded(encoding),
         };
@@ -224,46 +227,46 @@ impl Visitor for Findings {
             Body::Beside | Body::Sealed | Body::Encoded(_) => 0,
             _ => header::growth_if_encoded(fields) as u64,
         };
-        if is_copied || !is_too_much(fields, self.takes) {
+        if is_copied || !needs_conversion(fields, self.support) {
             self.eight_bit_stays |= !fields.is_ascii();
             return;
         }
         let mut after = Vec::with_capacity(2 * fields.len());
-        let change = Change {
+        let change = HeaderChange {
             forces_ascii: self.forces_ascii,
-            ..Change::default()
+            ..HeaderChange::default()
         };
-        header::rewrite(fields, self.takes, change, &mut after);
+        header::rewrite(fields, self.support, change, &mut after);
         self.header_growth += after.len().saturating_sub(fields.len()) as u64;
         self.is_needed |= after != fields;
         self.eight_bit_stays |= !after.is_ascii();
     }
 
-    fn beside(&mut self) {
+    fn preamble_or_epilogue(&mut self) {
         self.events += 1;
-        self.measure = Measure::default();
+        self.measure = BodyStats::default();
         if self.body != Body::Preamble {
             self.body = Body::Beside;
         }
     }
 
-    fn text(&mut self, octets: &[u8]) {
-        let prologue = self.body == Body::Text(Charset::PerhapsInside);
-        self.measure.push(octets, prologue);
+    fn text(&mut self, bytes: &[u8]) {
+        let prologue = self.body == Body::Text(Charset::MaybeInBody);
+        self.measure.push(bytes, prologue);
         if self.body == Body::Opaque {
-            self.measure.seal.push(octets);
+            self.measure.seal.push(bytes);
         }
     }
 
     fn end(&mut self, in_place: bool) {
         let measure = std::mem::take(&mut self.measure);
         let eight_bit = measure.look.eight_bit();
-        let must = !measure.look.is_taken(self.takes.eight_bit);
+        let must = !measure.look.is_acceptable(self.support.eight_bit);
         let encode = |charset| match measure.is_shorter_in_base64() {
             true => Action::Base64(charset),
             false => Action::QuotedPrintable(charset),
         };
-        let has_refused_bytes = eight_bit && !self.takes.eight_bit;
+        let has_refused_bytes = eight_bit && !self.support.eight_bit;
         let body = std::mem::replace(&mut self.body, Body::Beside);
         let action = match body {
             Body::Sealed => None,
@@ -275,7 +278,7 @@ impl Visitor for Findings {
                 && !measure.seal.found)
                 .then(|| Action::AsText(measure.charset(Charset::Missing))),
             Body::Encoded(Encoding::Uuencode) => has_refused_bytes.then_some(Action::Mask),
-            Body::Encoded(encoding) => must.then_some(Action::Mend(encoding)),
+            Body::Encoded(encoding) => must.then_some(Action::Repair(encoding)),
             _ if !must => None,
             Body::Text(charset) => Some(encode(measure.charset(charset))),
             Body::Fields => Some(Action::QuotedPrintable(None)),
@@ -302,63 +305,63 @@ impl Visitor for Findings {
 
 /// What a body is made of.
 #[derive(Debug, Default)]
-struct Measure {
-    look: Look,
-    octets: u64,
+struct BodyStats {
+    look: ContentScan,
+    bytes: u64,
     /// Octets that quoted-printable writes as three.
     escaped: u64,
     is_not_utf8: bool,
     /// The beginning of a character that goes on in the next piece.
-    character: Vec<u8>,
+    partial_char: Vec<u8>,
     prologue: Vec<u8>,
     seal: SealSearch,
 }
 
-impl Measure {
-    fn push(&mut self, octets: &[u8], prologue: bool) {
-        self.look.push(octets);
-        self.octets += octets.len() as u64;
+impl BodyStats {
+    fn push(&mut self, bytes: &[u8], prologue: bool) {
+        self.look.push(bytes);
+        self.bytes += bytes.len() as u64;
         let escaped =
-            |octet: &&u8| !matches!(octet, b'\t' | b'\r' | b'\n' | b' '..=b'<' | b'>'..=b'~');
-        self.escaped += octets.iter().filter(escaped).count() as u64;
+            |byte: &&u8| !matches!(byte, b'\t' | b'\r' | b'\n' | b' '..=b'<' | b'>'..=b'~');
+        self.escaped += bytes.iter().filter(escaped).count() as u64;
         if prologue && self.prologue.len() < PROLOGUE_BYTES {
-            let room = octets.len().min(PROLOGUE_BYTES - self.prologue.len());
-            self.prologue.extend_from_slice(&octets[..room]);
+            let room = bytes.len().min(PROLOGUE_BYTES - self.prologue.len());
+            self.prologue.extend_from_slice(&bytes[..room]);
         }
         if self.is_not_utf8 {
             return;
         }
-        if self.character.is_empty() {
-            self.check(octets);
+        if self.partial_char.is_empty() {
+            self.check(bytes);
         } else {
             // The rest of the character is in the next three octets, or it is none.
-            let (near, after) = octets.split_at(octets.len().min(3));
-            let mut all = std::mem::take(&mut self.character);
+            let (near, after) = bytes.split_at(bytes.len().min(3));
+            let mut all = std::mem::take(&mut self.partial_char);
             all.extend_from_slice(near);
             self.check(&all);
-            if self.character.is_empty() {
+            if self.partial_char.is_empty() {
                 self.check(after);
             } else if !after.is_empty() {
-                let mut all = std::mem::take(&mut self.character);
+                let mut all = std::mem::take(&mut self.partial_char);
                 all.extend_from_slice(after);
                 self.check(&all);
             }
         }
     }
 
-    fn check(&mut self, octets: &[u8]) {
-        if let Err(error) = std::str::from_utf8(octets) {
+    fn check(&mut self, bytes: &[u8]) {
+        if let Err(error) = std::str::from_utf8(bytes) {
             match error.error_len() {
                 Some(_) => self.is_not_utf8 = true,
-                None => self.character = octets[error.valid_up_to()..].to_vec(),
+                None => self.partial_char = bytes[error.valid_up_to()..].to_vec(),
             }
         }
     }
 
     /// Both with their line ends.
     fn is_shorter_in_base64(&self) -> bool {
-        let quoted = self.octets + 2 * self.escaped;
-        let base64 = self.octets.div_ceil(3) * 4;
+        let quoted = self.bytes + 2 * self.escaped;
+        let base64 = self.bytes.div_ceil(3) * 4;
         base64 + base64 / 76 * 2 < quoted + quoted / 75 * 3
     }
 
@@ -371,12 +374,12 @@ impl Measure {
         let is_known = match declared {
             Charset::Declared => true,
             Charset::Missing => false,
-            Charset::PerhapsInside => names(b"charset") || names(b"encoding="),
+            Charset::MaybeInBody => names(b"charset") || names(b"encoding="),
         };
         if is_known || !self.look.eight_bit() {
             return None;
         }
-        let is_utf8 = !self.is_not_utf8 && self.character.is_empty();
+        let is_utf8 = !self.is_not_utf8 && self.partial_char.is_empty();
         Some(if is_utf8 { "utf-8" } else { "windows-1252" })
     }
 }

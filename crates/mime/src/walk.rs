@@ -3,7 +3,7 @@
 use memchr::memchr;
 use memchr::memmem::Finder;
 
-use crate::entity::{Entity, Kind, Place};
+use crate::entity::{BodyKind, Entity, HeaderContext};
 use crate::{DEPTH_MAX, HEADER_BYTES_MAX, LINE_BYTES_MAX, PARTS_MAX};
 
 /// Octets after which a line without an end is known to be no delimiter, and to be a field or none.
@@ -14,9 +14,9 @@ pub(crate) trait Visitor {
     /// A message or part: its fields, and the empty line behind them. `None`: there is none, and the body begins all the same.
     fn entity(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>);
     /// What stands before the first part of a multipart or behind its last one begins.
-    fn beside(&mut self);
+    fn preamble_or_epilogue(&mut self);
     /// Octets of a body that is no tree, or of what stands beside parts.
-    fn text(&mut self, octets: &[u8]);
+    fn text(&mut self, bytes: &[u8]);
     /// That ends. What stands beside parts is `in_place` if it stands before the first part of its multipart or behind the last one.
     fn end(&mut self, in_place: bool);
     /// A line between parts, with the line end before it, which belongs to it (RFC 2046 section 5.1.1).
@@ -34,22 +34,22 @@ struct Level {
     /// Parts that have begun.
     parts: u32,
     /// Its last delimiter came. What follows is beside its parts, up to a delimiter of another one.
-    is_over: bool,
+    is_closed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum ParserState {
     Header,
     Text,
 }
 
 /// Where the reading is.
 #[derive(Debug)]
-pub(crate) struct Walk {
+pub(crate) struct MimeParser {
     levels: Vec<Level>,
-    state: State,
+    state: ParserState,
     /// Of the entity whose header block is read.
-    place: Place,
+    place: HeaderContext,
     head: Vec<u8>,
     /// Where the present line begins in `head`.
     head_line: usize,
@@ -60,51 +60,51 @@ pub(crate) struct Walk {
     /// What came and cannot be judged yet: less than a line.
     rest: Vec<u8>,
     parts: u32,
-    unclear: bool,
-    /// See [`Walk::inspecting`].
+    ambiguous: bool,
+    /// See [`MimeParser::inspecting`].
     inspects: bool,
     finder: Finder<'static>,
 }
 
-impl Default for Walk {
-    fn default() -> Walk {
-        Walk {
+impl Default for MimeParser {
+    fn default() -> MimeParser {
+        MimeParser {
             levels: Vec::new(),
-            state: State::Header,
-            place: Place::Message,
+            state: ParserState::Header,
+            place: HeaderContext::Message,
             head: Vec::new(),
             head_line: 0,
             line_start: true,
             held: b"",
             rest: Vec::new(),
             parts: 0,
-            unclear: false,
+            ambiguous: false,
             inspects: false,
             finder: Finder::new(b"\n--"),
         }
     }
 }
 
-impl Walk {
+impl MimeParser {
     /// Reads only the outermost header, and takes all that follows as one body.
-    pub(crate) fn flat() -> Walk {
-        Walk {
-            place: Place::Flat,
-            ..Walk::default()
+    pub(crate) fn flat() -> MimeParser {
+        MimeParser {
+            place: HeaderContext::Flat,
+            ..MimeParser::default()
         }
     }
 
     /// For callers that change nothing: enters signed content, but not attached messages.
-    pub(crate) fn inspecting() -> Walk {
-        Walk {
+    pub(crate) fn inspecting() -> MimeParser {
+        MimeParser {
             inspects: true,
-            ..Walk::default()
+            ..MimeParser::default()
         }
     }
 
     /// The message is beyond a limit, or can be read in two ways. No event comes any more.
-    pub(crate) fn is_unclear(&self) -> bool {
-        self.unclear
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        self.ambiguous
     }
 
     /// Takes the next piece.
@@ -125,26 +125,29 @@ impl Walk {
     pub(crate) fn finish(&mut self, visitor: &mut impl Visitor) {
         let rest = std::mem::take(&mut self.rest);
         self.run(&rest, true, visitor);
-        if self.unclear {
+        if self.ambiguous {
             return;
         }
         // The last line may have no end, and may be one of a message within this one.
-        while self.state == State::Header && self.head.len() > self.head_line && !self.unclear {
-            self.judge_line(visitor);
+        while self.state == ParserState::Header
+            && self.head.len() > self.head_line
+            && !self.ambiguous
+        {
+            self.classify_line(visitor);
         }
-        self.begin_what_is_open(visitor);
+        self.finish_open_headers(visitor);
         visitor.text(std::mem::take(&mut self.held));
-        visitor.end(self.is_behind_parts());
+        visitor.end(self.is_in_epilogue());
     }
 
     /// Gives how many octets were used.
     fn run(&mut self, input: &[u8], last: bool, visitor: &mut impl Visitor) -> usize {
         let mut at = 0;
-        while at < input.len() && !self.unclear {
+        while at < input.len() && !self.ambiguous {
             let rest = &input[at..];
             let used = match self.state {
-                State::Header => self.header(rest, visitor),
-                State::Text => self.text(rest, last, visitor),
+                ParserState::Header => self.header(rest, visitor),
+                ParserState::Text => self.text(rest, last, visitor),
             };
             if used == 0 {
                 return at;
@@ -158,7 +161,7 @@ impl Walk {
         let line = self.head.len() - self.head_line;
         // A line that may be no field is not taken further than needed to know it, and not up to the middle of a line end.
         let crs = input.iter().take_while(|b| **b == b'\r').count();
-        let room = match line < LOOK_BYTES_MAX || !self.is_of_head() {
+        let room = match line < LOOK_BYTES_MAX || !self.is_header_line() {
             true => LOOK_BYTES_MAX.saturating_sub(line).max(crs + 1),
             false => input.len(),
         };
@@ -167,15 +170,15 @@ impl Walk {
         let used = end.unwrap_or(near.len());
         self.head.extend_from_slice(&near[..used]);
         let long = self.head.len() - self.head_line >= LOOK_BYTES_MAX;
-        if end.is_some() || long && !self.is_of_head() && !self.head.ends_with(b"\r") {
-            self.judge_line(visitor);
+        if end.is_some() || long && !self.is_header_line() && !self.head.ends_with(b"\r") {
+            self.classify_line(visitor);
         }
-        self.unclear |= self.head.len() > HEADER_BYTES_MAX;
+        self.ambiguous |= self.head.len() > HEADER_BYTES_MAX;
         used
     }
 
     /// The present line is a field, or goes on with one.
-    fn is_of_head(&self) -> bool {
+    fn is_header_line(&self) -> bool {
         let line = &self.head[self.head_line..];
         let is_folded = self.head_line > 0 && matches!(line.first(), Some(b' ' | b'\t'));
         // Messages out of mailbox files may have the line before them, which readers pass over.
@@ -184,23 +187,23 @@ impl Walk {
     }
 
     /// The present line of the header block is whole, or long enough.
-    fn judge_line(&mut self, visitor: &mut impl Visitor) {
+    fn classify_line(&mut self, visitor: &mut impl Visitor) {
         let line = &self.head[self.head_line..];
         if matches!(line, b"\r\n" | b"\n") {
             let blank: &[u8] = if line.len() == 2 { b"\r\n" } else { b"\n" };
             self.head.truncate(self.head_line);
             return self.begin(Some(blank), visitor);
         }
-        let delimiter = delimiter(&self.levels, &mut self.unclear, line);
-        if delimiter.is_none() && self.is_of_head() {
+        let delimiter = delimiter(&self.levels, &mut self.ambiguous, line);
+        if delimiter.is_none() && self.is_header_line() {
             self.head_line = self.head.len();
             return;
         }
         let line = self.head.split_off(self.head_line);
         match delimiter {
             Some(delimiter) => {
-                self.begin_what_is_open(visitor);
-                self.divide(delimiter, &line, visitor);
+                self.finish_open_headers(visitor);
+                self.handle_delimiter(delimiter, &line, visitor);
             }
             None => {
                 self.begin(None, visitor);
@@ -210,8 +213,8 @@ impl Walk {
     }
 
     /// The header block ends where no body can follow. Of a message that was announced there may be nothing at all.
-    fn begin_what_is_open(&mut self, visitor: &mut impl Visitor) {
-        while self.state == State::Header && !self.unclear {
+    fn finish_open_headers(&mut self, visitor: &mut impl Visitor) {
+        while self.state == ParserState::Header && !self.ambiguous {
             self.begin(Some(b""), visitor);
         }
     }
@@ -222,51 +225,51 @@ impl Walk {
         self.head_line = 0;
         self.count();
         let place = match self.place {
-            Place::Message | Place::Sealed if self.inspects => Place::Part,
+            HeaderContext::Message | HeaderContext::Sealed if self.inspects => HeaderContext::Part,
             place => place,
         };
         let Some(entity) = Entity::read(&head, place) else {
-            self.unclear = true;
+            self.ambiguous = true;
             return;
         };
         visitor.entity(&entity, &head, blank);
-        (self.state, self.line_start, self.held) = (State::Text, true, b"");
+        (self.state, self.line_start, self.held) = (ParserState::Text, true, b"");
         let level = match &entity.kind {
-            Kind::Multipart {
+            BodyKind::Multipart {
                 boundary,
                 is_digest,
                 sealed_parts,
             } => {
                 self.count();
-                visitor.beside();
+                visitor.preamble_or_epilogue();
                 Level {
                     boundary: boundary.clone(),
                     is_digest: *is_digest,
                     sealed_parts: *sealed_parts,
                     parts: 0,
-                    is_over: false,
+                    is_closed: false,
                 }
             }
-            Kind::Message if !self.inspects => {
-                (self.state, self.place) = (State::Header, Place::Message);
+            BodyKind::Message if !self.inspects => {
+                (self.state, self.place) = (ParserState::Header, HeaderContext::Message);
                 Level {
                     boundary: Vec::new(),
                     is_digest: false,
                     sealed_parts: 0,
                     parts: 0,
-                    is_over: false,
+                    is_closed: false,
                 }
             }
             _ => return,
         };
         let twice = |open: &Level| !open.boundary.is_empty() && open.boundary == level.boundary;
-        self.unclear |= self.levels.len() == DEPTH_MAX || self.levels.iter().any(twice);
+        self.ambiguous |= self.levels.len() == DEPTH_MAX || self.levels.iter().any(twice);
         self.levels.push(level);
     }
 
     fn count(&mut self) {
         self.parts += 1;
-        self.unclear |= self.parts > PARTS_MAX;
+        self.ambiguous |= self.parts > PARTS_MAX;
     }
 
     fn text(&mut self, input: &[u8], last: bool, visitor: &mut impl Visitor) -> usize {
@@ -279,8 +282,8 @@ impl Walk {
                     return 0;
                 }
                 let line = &near[..end.unwrap_or(near.len())];
-                if let Some(delimiter) = delimiter(&self.levels, &mut self.unclear, line) {
-                    self.divide(delimiter, line, visitor);
+                if let Some(delimiter) = delimiter(&self.levels, &mut self.ambiguous, line) {
+                    self.handle_delimiter(delimiter, line, visitor);
                     return line.len();
                 }
             }
@@ -288,7 +291,7 @@ impl Walk {
             self.line_start = false;
         }
         let mut lines = self.finder.find_iter(input).map(|end| end + 1);
-        let (text, used) = match lines.find(|start| self.may_divide(&input[*start..])) {
+        let (text, used) = match lines.find(|start| self.may_be_delimiter(&input[*start..])) {
             Some(start) => (&input[..start], start),
             None if last => (input, input.len()),
             None => {
@@ -309,7 +312,7 @@ impl Walk {
     }
 
     /// A line that begins with two hyphens is worth a closer look.
-    fn may_divide(&self, line: &[u8]) -> bool {
+    fn may_be_delimiter(&self, line: &[u8]) -> bool {
         let name = &line[2..];
         self.levels.iter().any(|level| {
             let boundary = &level.boundary[..];
@@ -323,42 +326,47 @@ impl Walk {
         self.levels.iter().rposition(is_one)
     }
 
-    fn is_behind_parts(&self) -> bool {
+    fn is_in_epilogue(&self) -> bool {
         self.multipart()
-            .is_some_and(|level| self.levels[level].is_over)
+            .is_some_and(|level| self.levels[level].is_closed)
     }
 
     /// A delimiter ends all that is within its multipart.
-    fn divide(&mut self, (level, is_last): (usize, bool), line: &[u8], visitor: &mut impl Visitor) {
+    fn handle_delimiter(
+        &mut self,
+        (level, is_last): (usize, bool),
+        line: &[u8],
+        visitor: &mut impl Visitor,
+    ) {
         // Readers that find a last delimiter and no other one may show all of it.
         let is_before_parts = self.multipart() == Some(level) && !is_last;
-        visitor.end(is_before_parts || self.is_behind_parts());
+        visitor.end(is_before_parts || self.is_in_epilogue());
         visitor.delimiter(std::mem::take(&mut self.held), line);
         self.line_start = true;
         self.levels.truncate(level + 1);
         if is_last {
-            self.levels[level].is_over = true;
-            self.state = State::Text;
+            self.levels[level].is_closed = true;
+            self.state = ParserState::Text;
             self.count();
-            visitor.beside();
+            visitor.preamble_or_epilogue();
             return;
         }
-        self.state = State::Header;
+        self.state = ParserState::Header;
         let level = &mut self.levels[level];
         level.parts += 1;
         self.place = if level.parts <= level.sealed_parts {
-            Place::Sealed
+            HeaderContext::Sealed
         } else if level.is_digest {
-            Place::Digest
+            HeaderContext::Digest
         } else {
-            Place::Part
+            HeaderContext::Part
         };
     }
 }
 
 /// Whose delimiter a line is, and whether it is the last one. Unclear: it begins like one and goes on, or a part follows behind the last
 /// one, which readers take for different things.
-fn delimiter(levels: &[Level], unclear: &mut bool, line: &[u8]) -> Option<(usize, bool)> {
+fn delimiter(levels: &[Level], ambiguous: &mut bool, line: &[u8]) -> Option<(usize, bool)> {
     let name = line.strip_prefix(b"--")?.trim_ascii_end();
     let all = levels.iter().enumerate().rev();
     let mut all = all.filter(|(_, level)| !level.boundary.is_empty());
@@ -367,13 +375,13 @@ fn delimiter(levels: &[Level], unclear: &mut bool, line: &[u8]) -> Option<(usize
         matches!(behind, b"" | b"--").then_some((number, !behind.is_empty()))
     });
     if let Some((number, is_last)) = found {
-        let is_over = levels[number].is_over;
-        *unclear |= is_over && !is_last;
+        let is_over = levels[number].is_closed;
+        *ambiguous |= is_over && !is_last;
         return found.filter(|_| !is_over);
     }
     // A sealed part is copied, so it does not matter where a reader thinks that it ends.
     let is_open =
-        |level: &Level| !level.is_over && !(1..=level.sealed_parts).contains(&level.parts);
-    *unclear |= all.any(|(_, level)| is_open(level) && name.starts_with(&level.boundary));
+        |level: &Level| !level.is_closed && !(1..=level.sealed_parts).contains(&level.parts);
+    *ambiguous |= all.any(|(_, level)| is_open(level) && name.starts_with(&level.boundary));
     None
 }

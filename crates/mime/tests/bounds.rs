@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mime::{Rewriter, Survey, Takes};
+use mime::{Analyzer, NextHopSupport, Rewriter};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -86,13 +86,13 @@ const UNITS: &[&[u8]] = &[
 ];
 const JOINTS: &[&[u8]] = &[b"", b"=", b"=\"", b"*0=", b":", b"?=", b"\r\n", BODY];
 
-fn assert_linear(shape: Shape, takes: Takes) {
+fn assert_linear(shape: Shape, takes: NextHopSupport) {
     // The small message fails a quadratic conversion before the large one exhausts the memory.
     for run_bytes in [RUN_BYTES / 16, RUN_BYTES] {
         let message = shape.message(run_bytes);
         let mut output_bytes = message.len();
         let allocations = allocation_counter::measure(|| {
-            let mut survey = Survey::for_next_hop(takes);
+            let mut survey = Analyzer::for_next_hop(takes);
             survey.push(&message);
             let plan = survey.finish();
             if plan.is_needed() {
@@ -135,7 +135,7 @@ fn the_most_expensive_known_messages_are_linear() {
         ],
     ];
     for shape in shapes {
-        assert_linear(Shape(shape), Takes::default());
+        assert_linear(Shape(shape), NextHopSupport::default());
     }
 }
 
@@ -157,6 +157,6 @@ proptest! {
         eight_bit: bool,
         utf8_header: bool,
     ) {
-        assert_linear(Shape([start, first, middle, second, end]), Takes { eight_bit, utf8_header });
+        assert_linear(Shape([start, first, middle, second, end]), NextHopSupport { eight_bit, utf8_header });
     }
 }

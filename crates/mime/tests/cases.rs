@@ -5,24 +5,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mail_parser::MessageParser;
-use mime::{BOUNDARY_BYTES_MAX, DEPTH_MAX, Plan, Rewriter, Survey, Takes};
+use mime::{Analyzer, BOUNDARY_BYTES_MAX, ConversionPlan, DEPTH_MAX, NextHopSupport, Rewriter};
 
-const EIGHT_BIT: Takes = Takes {
+const EIGHT_BIT: NextHopSupport = NextHopSupport {
     eight_bit: true,
     utf8_header: false,
 };
-const ALL: Takes = Takes {
+const ALL: NextHopSupport = NextHopSupport {
     eight_bit: true,
     utf8_header: true,
 };
 
-fn plan(message: &[u8], takes: Takes) -> Plan {
-    let mut survey = Survey::new(takes);
+fn plan(message: &[u8], takes: NextHopSupport) -> ConversionPlan {
+    let mut survey = Analyzer::new(takes);
     survey.push(message);
     survey.finish()
 }
 
-fn sent(message: impl AsRef<[u8]>, takes: Takes) -> String {
+fn sent(message: impl AsRef<[u8]>, takes: NextHopSupport) -> String {
     let message = message.as_ref();
     let plan = plan(message, takes);
     let mut out = message.to_vec();
@@ -35,12 +35,12 @@ fn sent(message: impl AsRef<[u8]>, takes: Takes) -> String {
 }
 
 #[test]
-fn a_text_is_encoded_once_and_says_so() {
+fn text_is_encoded_once_and_labelled() {
     let text = "Subject: Gr\u{fc}\u{df}e\r\n\r\nWir w\u{fc}nschen allen ein gutes neues Jahr.\r\n";
     let after = "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\nMIME-Version: 1.0\r\nContent-Type: text/plain; charset=utf-8\r\n\
                  Content-Transfer-Encoding: quoted-printable\r\n\r\nWir w=C3=BCnschen allen ein gutes neues Jahr.\r\n";
-    assert_eq!(sent(text, Takes::default()), after);
-    assert_eq!(sent(after, Takes::default()), after);
+    assert_eq!(sent(text, NextHopSupport::default()), after);
+    assert_eq!(sent(after, NextHopSupport::default()), after);
     // Who takes UTF-8 gets it.
     assert_eq!(sent(text, ALL), text);
     let latin = sent(b"Subject: Gr\xfc\xdfe\r\nX: \xc3\xbc\r\n\r\nx\r\n", ALL);
@@ -53,7 +53,7 @@ fn a_text_is_encoded_once_and_says_so() {
 
     let labelled = "MIME-Version: 1.0\r\ncontent-transfer-encoding: 8BIT\r\nContent-Type: text/plain; charset=\"UTF-8\"\r\n\r\nEin gro\u{df}es Haus\r\n";
     assert_eq!(
-        sent(labelled, Takes::default()),
+        sent(labelled, NextHopSupport::default()),
         "MIME-Version: 1.0\r\nContent-Transfer-Encoding: quoted-printable\r\nContent-Type: text/plain; charset=\"UTF-8\"\r\n\r\nEin gro=C3=9Fes Haus\r\n"
     );
 }
@@ -61,7 +61,7 @@ fn a_text_is_encoded_once_and_says_so() {
 #[test]
 fn a_text_without_a_charset_gets_one_that_fits() {
     let declared = |message: &[u8]| {
-        let after = sent(message, Takes::default());
+        let after = sent(message, NextHopSupport::default());
         let at = after.find("charset=").map(|at| at + 8);
         at.map(|at| {
             after[at..]
@@ -89,17 +89,20 @@ fn a_text_without_a_charset_gets_one_that_fits() {
     );
     // It says so itself.
     let html = b"Content-Type: text/html\r\n\r\n<meta Charset=koi8-r>\xfc\r\n";
-    assert!(sent(html, Takes::default()).starts_with("Content-Type: text/html\r\nMIME-Version"));
+    assert!(
+        sent(html, NextHopSupport::default())
+            .starts_with("Content-Type: text/html\r\nMIME-Version")
+    );
 }
 
 #[test]
-fn what_is_shorter_is_chosen_for_each_part() {
+fn shorter_encoding_is_chosen_per_part() {
     let chinese = "\u{4f60}\u{597d}".repeat(100);
     let text = format!(
         "Content-Type: multipart/mixed; boundary=b\r\nContent-Transfer-Encoding: 8bit\r\n\r\nf\u{fc}r alte Programme\r\n--b\r\n\r\nEin gro\u{df}es Haus am See\r\n\
          --b\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n{chinese}\r\n--b\r\nContent-Transfer-Encoding: 8bit\r\n\r\nplain\r\n--b--\r\n"
     );
-    let after = sent(&text, Takes::default());
+    let after = sent(&text, NextHopSupport::default());
     let parts: Vec<&str> = after.split("--b").collect();
     assert!(
         parts[0].ends_with(
@@ -124,7 +127,7 @@ fn what_is_shorter_is_chosen_for_each_part() {
 
 /// Nobody ended the multipart in the middle.
 #[test]
-fn what_stands_behind_parts_is_known_where_an_end_is_missing() {
+fn epilogue_is_found_despite_unclosed_multipart() {
     let open = |b: &str| format!("Content-Type: multipart/mixed; boundary={b}\r\n\r\n--{b}\r\n");
     let text = format!(
         "{}{}{}\r\nx\r\n--z--\r\n\u{fc}\r\n--x--\r\n",
@@ -132,7 +135,7 @@ fn what_stands_behind_parts_is_known_where_an_end_is_missing() {
         open("y"),
         open("z")
     );
-    let after = sent(text, Takes::default());
+    let after = sent(text, NextHopSupport::default());
     assert!(after.ends_with("\r\n--z--\r\n??\r\n--x--\r\n"), "{after}");
 }
 
@@ -144,15 +147,15 @@ fn a_multipart_whose_boundary_never_comes_becomes_text() {
             "Subject: \u{fc}\r\nContent-Type: multipart/mixed; boundary={boundary}\r\n\r\n\u{fc}\r\n--b\r\n\r\n\u{fc}\r\n--b--\r\n\u{fc}\r\n"
         )
     };
-    let after = sent(text("other"), Takes::default());
+    let after = sent(text("other"), NextHopSupport::default());
     assert!(
         after.ends_with("\r\n\r\n=C3=BC\r\n--b\r\n\r\n=C3=BC\r\n--b--\r\n=C3=BC\r\n"),
         "{after}"
     );
     let only_last = text("b").replace("--b\r\n\r\n", "");
-    let after = sent(&only_last, Takes::default());
+    let after = sent(&only_last, NextHopSupport::default());
     assert!(after.contains("\r\n\r\n=C3=BC\r\n"), "{after}");
-    let after = sent(text("b"), Takes::default());
+    let after = sent(text("b"), NextHopSupport::default());
     assert!(
         after.is_ascii() && after.ends_with("\r\n--b--\r\n??\r\n"),
         "{after}"
@@ -160,10 +163,10 @@ fn a_multipart_whose_boundary_never_comes_becomes_text() {
 }
 
 #[test]
-fn long_lines_are_encoded_for_everybody() {
+fn long_lines_are_encoded_for_every_next_hop() {
     let html = "<b>\u{fc}</b> ".repeat(1000);
     let text = format!("Content-Type: text/html; charset=utf-8\r\n\r\n{html}\r\n");
-    for takes in [Takes::default(), EIGHT_BIT, ALL] {
+    for takes in [NextHopSupport::default(), EIGHT_BIT, ALL] {
         let after = sent(&text, takes);
         assert!(after.split("\r\n").all(|line| line.len() <= 76));
         let message = MessageParser::default().parse(&after).unwrap();
@@ -181,7 +184,7 @@ fn long_lines_are_encoded_for_everybody() {
 }
 
 #[test]
-fn what_somebody_signed_or_encrypted_passes_octet_for_octet() {
+fn signed_or_encrypted_content_is_unchanged() {
     let long = "\u{fc}".repeat(2000);
     for head in [
         "DKIM-Signature: v=1\r\nSubject: \u{fc}\r\n",
@@ -190,7 +193,7 @@ fn what_somebody_signed_or_encrypted_passes_octet_for_octet() {
         "Content-Type: application/pkcs7-mime\r\n",
     ] {
         let sealed = format!("{head}\r\n--s\r\n\r\n{long}\r\n--s--");
-        assert_eq!(sent(&sealed, Takes::default()), sealed);
+        assert_eq!(sent(&sealed, NextHopSupport::default()), sealed);
         // Within a message that is converted.
         let is_message = head.starts_with("DKIM");
         let outer = if is_message {
@@ -201,7 +204,7 @@ fn what_somebody_signed_or_encrypted_passes_octet_for_octet() {
         let text = format!(
             "Content-Type: multipart/mixed; boundary=b\r\nContent-Transfer-Encoding: 8bit\r\n\r\n--b\r\n\r\n\u{fc}\r\n--b\r\n{outer}{sealed}\r\n--b--\r\n"
         );
-        let after = sent(&text, Takes::default());
+        let after = sent(&text, NextHopSupport::default());
         assert!(
             after.contains(&format!("--b\r\n{outer}{sealed}\r\n--b--\r\n")),
             "{after}"
@@ -215,14 +218,14 @@ fn what_somebody_signed_or_encrypted_passes_octet_for_octet() {
 
 /// Its name is a header field like others.
 #[test]
-fn an_encoding_of_old_passes_and_so_do_octets_that_nobody_takes() {
+fn uuencode_is_masked_and_nul_is_encoded() {
     let text = "Content-Transfer-Encoding: x-uuencode\r\nContent-Disposition: attachment; filename=\u{fc}\r\n\r\nbegin 600 \u{fc}\r\n";
-    let after = sent(text, Takes::default());
+    let after = sent(text, NextHopSupport::default());
     assert!(
         after.contains("filename*=utf-8''%C3%BC\r\n\r\nbegin 600 ??\r\n"),
         "{after}"
     );
-    assert_eq!(sent(&after, Takes::default()), after);
+    assert_eq!(sent(&after, NextHopSupport::default()), after);
     let after = sent(
         "X: y\r\n\r\nNUL \0 in a text that nobody else needs to take\r\n",
         ALL,
@@ -233,7 +236,7 @@ fn an_encoding_of_old_passes_and_so_do_octets_that_nobody_takes() {
 #[test]
 fn a_message_within_a_message_is_converted_inside() {
     let text = "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 8bit\r\n\r\nSubject: \u{fc}\r\n\r\n\u{fc}\r\n";
-    let after = sent(text, Takes::default());
+    let after = sent(text, NextHopSupport::default());
     assert!(after.starts_with("Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 7bit\r\n\r\nSubject: =?utf-8?q?=C3=BC?=\r\n"), "{after}");
     assert!(
         after.ends_with("Content-Transfer-Encoding: quoted-printable\r\n\r\n=C3=BC\r\n"),
@@ -250,7 +253,7 @@ fn no_line_becomes_a_delimiter() {
             let text = format!(
                 "Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nContent-Transfer-Encoding: {encoding}\r\n\r\n{body}\r\n--b--\r\n"
             );
-            let after = sent(&text, Takes::default());
+            let after = sent(&text, NextHopSupport::default());
             assert!(after.is_ascii());
             assert_eq!(after.matches("\n--b").count(), 2, "{after}");
         }
@@ -259,12 +262,12 @@ fn no_line_becomes_a_delimiter() {
 
 /// Its fields would be encoded with the text, and shown.
 #[test]
-fn a_message_out_of_a_mailbox_file_keeps_its_header() {
+fn mbox_message_keeps_its_header() {
     let line = "From a@b.example Thu Dec 17 10:00:00 2026\r\n";
     let text = format!(
         "Content-Type: message/rfc822\r\n\r\n{line}Content-Type: text/plain; charset=utf-8\r\n\r\n\u{fc}\r\n"
     );
-    let after = sent(text, Takes::default());
+    let after = sent(text, NextHopSupport::default());
     assert!(
         after.ends_with(&format!("\r\n\r\n{line}Content-Type: text/plain; charset=utf-8\r\nMIME-Version: 1.0\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n=C3=BC\r\n")),
         "{after}"
@@ -272,13 +275,13 @@ fn a_message_out_of_a_mailbox_file_keeps_its_header() {
 }
 
 #[test]
-fn what_is_beyond_a_limit_or_can_be_read_in_two_ways_stays() {
+fn ambiguous_or_over_limit_messages_are_unchanged() {
     let nested = |depth: usize| -> String {
         let open = |n| format!("Content-Type: multipart/mixed; boundary=b{n}x\r\n\r\n--b{n}x\r\n");
         (0..depth).map(open).collect::<String>() + "\r\n\u{fc}\r\n"
     };
-    let bounded = |octets| {
-        let boundary = "b".repeat(octets);
+    let bounded = |bytes| {
+        let boundary = "b".repeat(bytes);
         format!(
             "Content-Type: multipart/mixed; boundary={boundary}\r\n\r\n--{boundary}\r\n\r\n\u{fc}\r\n"
         )
@@ -289,7 +292,7 @@ fn what_is_beyond_a_limit_or_can_be_read_in_two_ways_stays() {
             "--b\r\n\r\n".repeat(count)
         )
     };
-    let fields = |octets: usize| format!("{}\r\n\u{fc}\r\n", "X: y\r\n".repeat(octets / 6));
+    let fields = |bytes: usize| format!("{}\r\n\u{fc}\r\n", "X: y\r\n".repeat(bytes / 6));
     let parameters = |count| {
         format!(
             "Content-Type: text/plain{}\r\n\r\n\u{fc}\r\n",
@@ -337,7 +340,7 @@ fn what_is_beyond_a_limit_or_can_be_read_in_two_ways_stays() {
     ] {
         let head = &text[..text.len().min(100)];
         assert_eq!(
-            plan(text.as_bytes(), Takes::default()).is_needed(),
+            plan(text.as_bytes(), NextHopSupport::default()).is_needed(),
             changes,
             "{head}"
         );
@@ -346,7 +349,10 @@ fn what_is_beyond_a_limit_or_can_be_read_in_two_ways_stays() {
 
 #[test]
 fn a_text_without_a_header_gets_its_empty_line() {
-    let after = sent("Received: by x\r\nSch\u{f6}n\r\nX: y\r\n", Takes::default());
+    let after = sent(
+        "Received: by x\r\nSch\u{f6}n\r\nX: y\r\n",
+        NextHopSupport::default(),
+    );
     assert!(
         after.ends_with("quoted-printable\r\n\r\nSch=C3=B6n\r\nX: y\r\n"),
         "{after}"
@@ -354,11 +360,14 @@ fn a_text_without_a_header_gets_its_empty_line() {
     // Nor one within another message, whose only line does not end.
     let after = sent(
         "Content-Type: message/rfc822\r\n\u{fc}X: ",
-        Takes::default(),
+        NextHopSupport::default(),
     );
-    assert_eq!(sent(&after, Takes::default()), after);
+    assert_eq!(sent(&after, NextHopSupport::default()), after);
     assert!(after.starts_with("Content-Type: message/rfc822\r\n\r\nMIME-Version: 1.0\r\n"));
-    let after = sent(format!("{}\r\n", "\u{fc}".repeat(3000)), Takes::default());
+    let after = sent(
+        format!("{}\r\n", "\u{fc}".repeat(3000)),
+        NextHopSupport::default(),
+    );
     let message = MessageParser::default().parse(&after).unwrap();
     assert_eq!(
         message.body_text(0).unwrap().trim_end(),
@@ -369,7 +378,7 @@ fn a_text_without_a_header_gets_its_empty_line() {
 /// Twice as much takes twice as long, whatever it is.
 #[test]
 fn time_is_linear_in_the_size() {
-    const OCTETS: usize = 1 << 19;
+    const INPUT_BYTES: usize = 1 << 19;
     let tree = "Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n\r\n\u{fc}\r\n";
     for one in [
         "--b\r\n",
@@ -382,18 +391,18 @@ fn time_is_linear_in_the_size() {
         "=\u{fc}?=?",
         "--b\r\nx\r\n",
     ] {
-        let text = format!("{tree}{}", one.repeat(OCTETS / one.len()));
+        let text = format!("{tree}{}", one.repeat(INPUT_BYTES / one.len()));
         let start = Instant::now();
-        sent(&text, Takes::default());
+        sent(&text, NextHopSupport::default());
         let took = start.elapsed();
         assert!(took < Duration::from_secs(2), "{one:?}: {took:?}");
     }
     for one in ["\r", "\r ", "x", "x ", " ", "\r\n ", "From ", "From a Thu "] {
         let head = "Content-Type: message/rfc822\r\n\r\n\u{fc}: ";
         for head in [head, &head[..head.len() - 4]] {
-            let text = format!("{head}{}", one.repeat(OCTETS / one.len()));
+            let text = format!("{head}{}", one.repeat(INPUT_BYTES / one.len()));
             let start = Instant::now();
-            sent(&text, Takes::default());
+            sent(&text, NextHopSupport::default());
             let took = start.elapsed();
             assert!(took < Duration::from_secs(2), "header {one:?}: {took:?}");
         }
@@ -407,7 +416,7 @@ fn time_is_linear_in_the_size() {
                 one.repeat(50_000 / one.len())
             );
             let start = Instant::now();
-            sent(&text, Takes::default());
+            sent(&text, NextHopSupport::default());
             let took = start.elapsed();
             assert!(took < Duration::from_secs(2), "{name} {one:?}: {took:?}");
         }
@@ -417,7 +426,7 @@ fn time_is_linear_in_the_size() {
     let repeated = "Content-Type:\r\n".repeat(16_000);
     let text = format!("Content-Type:{padding}\r\n{repeated}\r\n\u{fc}\r\n");
     let start = Instant::now();
-    sent(&text, Takes::default());
+    sent(&text, NextHopSupport::default());
     let took = start.elapsed();
     assert!(took < Duration::from_secs(2), "repeated field: {took:?}");
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mail_parser::MessageParser;
-use mime::{DEPTH_MAX, Rewriter, Survey, Takes};
+use mime::{Analyzer, DEPTH_MAX, NextHopSupport, Rewriter};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -11,7 +11,7 @@ const MIXED: &str = "Content-Type: multipart/mixed; boundary=b|";
 const SIGNED_PART: &str = "--s|Content-Description: ü||signed ü |--s-inner|--s|";
 
 fn convert(message: &[u8], piece: usize) -> Vec<u8> {
-    let mut survey = Survey::for_next_hop(Takes::default());
+    let mut survey = Analyzer::for_next_hop(NextHopSupport::default());
     message.chunks(piece).for_each(|one| survey.push(one));
     let plan = survey.finish();
     if !plan.is_needed() {

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use mail_parser::{Addr, HeaderValue, MessageParser, MimeHeaders, PartType};
-use mime::{LINE_BYTES_MAX, Plan, Rewriter, Survey, Takes};
+use mime::{Analyzer, ConversionPlan, LINE_BYTES_MAX, NextHopSupport, Rewriter};
 use proptest::prelude::*;
 
-fn plan(message: &[u8], takes: Takes, piece: usize) -> Plan {
-    let mut survey = Survey::new(takes);
+fn plan(message: &[u8], takes: NextHopSupport, piece: usize) -> ConversionPlan {
+    let mut survey = Analyzer::new(takes);
     message.chunks(piece).for_each(|one| survey.push(one));
     survey.finish()
 }
 
-fn converted(message: &[u8], takes: Takes, piece: usize) -> Vec<u8> {
+fn converted(message: &[u8], takes: NextHopSupport, piece: usize) -> Vec<u8> {
     let plan = plan(message, takes, piece);
     if !plan.is_needed() {
         return message.to_vec();
@@ -28,7 +28,7 @@ fn converted(message: &[u8], takes: Takes, piece: usize) -> Vec<u8> {
 
 /// For next hops that take nothing.
 fn seven_bit(message: &[u8]) -> Vec<u8> {
-    converted(message, Takes::default(), usize::MAX)
+    converted(message, NextHopSupport::default(), usize::MAX)
 }
 
 fn one_space(text: &str) -> String {
@@ -171,10 +171,10 @@ fn text() -> impl Strategy<Value = (String, Vec<u8>)> {
 
 fn leaf() -> impl Strategy<Value = Tree> {
     let binary = proptest::collection::vec(1..=255_u8, 0..300);
-    let binary = binary.prop_map(|octets| {
-        let octets = octets.into_iter().filter(|b| !matches!(b, b'\r' | b'\n' | b'-'));
+    let binary = binary.prop_map(|bytes| {
+        let bytes = bytes.into_iter().filter(|b| !matches!(b, b'\r' | b'\n' | b'-'));
         let head = "Content-Type: application/pdf\r\nContent-Disposition: attachment; filename=\"\u{dc}bersicht 1.pdf\"\r\n";
-        (head.to_owned(), octets.collect())
+        (head.to_owned(), bytes.collect())
     });
     prop_oneof![3 => text(), 1 => binary].prop_map(|(head, body)| Tree::Leaf { head, body })
 }
@@ -202,7 +202,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_reader_finds_the_same_in_seven_bits_and_short_lines(
+    fn conversion_preserves_displayed_content(
         tree in tree(),
         subject in "[a-z =?_.,\u{e4}\u{20ac}\u{4f60}]{1,90}",
         name in "[a-z\u{e4}\u{4f60}]{1,20}( [a-z\u{e4}.]{1,9}){0,3}",
@@ -219,11 +219,11 @@ proptest! {
         }
         prop_assert_eq!(all(&after), all(&message), "{}", String::from_utf8_lossy(&after));
         prop_assert!(seven_bit(&after) == after, "converting twice gives something else");
-        prop_assert!(converted(&message, Takes::default(), piece) == after, "pieces of {piece} octets give something else");
+        prop_assert!(converted(&message, NextHopSupport::default(), piece) == after, "pieces of {piece} octets give something else");
     }
 
     #[test]
-    fn no_octets_are_too_strange(
+    fn conversion_is_idempotent_and_chunk_independent(
         pieces in proptest::collection::vec(prop_oneof![
             Just(&b"\r\n"[..]), Just(&b"--b"[..]), Just(&b"--b--"[..]), Just(&b"--c"[..]), Just(&b"\xfc"[..]), Just(&b" "[..]), Just(&b"\r"[..]),
             Just(&b"Content-Type: multipart/mixed; boundary=b\r\n"[..]), Just(&b"Content-Type: multipart/digest; boundary=c\r\n"[..]),
@@ -234,7 +234,7 @@ proptest! {
     ) {
         let message = pieces.concat();
         let after = seven_bit(&message);
-        prop_assert!(converted(&message, Takes::default(), piece) == after);
+        prop_assert!(converted(&message, NextHopSupport::default(), piece) == after);
         prop_assert!(seven_bit(&after) == after);
     }
 }

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::feedback::Feedback;
-use crate::key::Keys;
+use crate::feedback::ProviderThrottle;
+use crate::key::LimitStates;
 use crate::{CLOSING_TIME, HOLD_OFF, SHARE_LIFETIME};
-use census::Census;
+use census::UsageCounter;
 use site::Site;
 
 /// Names a node's stream within this process.
@@ -27,11 +27,11 @@ const SILENT_AFTER: Duration = Duration::from_secs(1);
 /// How often turns and pauses are looked at while there are sites.
 const TICK: Duration = Duration::from_millis(50);
 /// How often what is over is forgotten, and nodes hear the learned rates.
-const UPKEEP_EVERY: Duration = Duration::from_secs(2);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 /// Unknown providers of which replies are remembered; nodes pause further ones by themselves.
 const PROVIDERS_MAX: usize = 2_000;
 /// Each node gets all throttles whenever one changes. So much time passes until the next change for each provider and node.
-const TELLING: Duration = Duration::from_micros(20);
+const BROADCAST_DELAY: Duration = Duration::from_micros(20);
 /// Throttles in one answer: below 2 MiB with their texts.
 const THROTTLES_MAX: usize = 2 * PROVIDERS_MAX;
 /// Connections that one site may claim: what a DeliveryPool allows a node.
@@ -39,16 +39,16 @@ const SITE_CONNECTIONS_MAX: u32 = 10_000;
 
 #[derive(Debug)]
 struct Node {
-    heard: Instant,
+    last_report_at: Instant,
     is_connected: bool,
     /// Of its last report, and of the last one that shares were renewed for.
     sequence: u64,
-    renewed: u64,
-    answered: Instant,
+    renewed_sequence: u64,
+    last_answer_at: Instant,
     /// Of the last answer.
-    number: u64,
+    answer_number: u64,
     /// The revision of the restrictions that it has.
-    told: u64,
+    sent_revision: u64,
     sites: BTreeMap<u64, Site>,
     questions: Vec<v1::WhyQuestion>,
 }
@@ -68,53 +68,53 @@ pub struct Output {
 #[derive(Debug)]
 pub struct Allocator {
     /// Nothing new is handed out before.
-    opens: Instant,
-    inherited: Option<Instant>,
+    grants_from: Instant,
+    predecessor_until: Option<Instant>,
     nodes: BTreeMap<StreamId, Node>,
-    keys: Keys,
-    providers: BTreeMap<String, Feedback>,
+    keys: LimitStates,
+    providers: BTreeMap<String, ProviderThrottle>,
     pauses: Vec<v1::ManualPause>,
     /// Rises when the pauses or the throttles change.
     revision: u64,
     /// Whether the throttles have changed since, and from when on nodes may be told that.
-    is_revised: bool,
-    tells_at: Instant,
-    order: permits::Order,
-    kept_up: Instant,
+    throttles_changed: bool,
+    next_broadcast_at: Instant,
+    order: permits::PermitScheduler,
+    last_cleanup_at: Instant,
 }
 
 impl Allocator {
     /// `has_predecessor`: shares of an earlier allocator may be in use.
     pub fn new(has_predecessor: bool, now: Instant) -> Allocator {
         Allocator {
-            opens: if has_predecessor { now + HOLD_OFF } else { now },
-            inherited: has_predecessor.then(|| now + HOLD_OFF - CLOSING_TIME),
+            grants_from: if has_predecessor { now + HOLD_OFF } else { now },
+            predecessor_until: has_predecessor.then(|| now + HOLD_OFF - CLOSING_TIME),
             nodes: BTreeMap::new(),
-            keys: Keys::new(),
+            keys: LimitStates::new(),
             providers: BTreeMap::new(),
             pauses: Vec::new(),
             revision: 1,
-            is_revised: false,
-            tells_at: now,
-            order: permits::Order::default(),
-            kept_up: now,
+            throttles_changed: false,
+            next_broadcast_at: now,
+            order: permits::PermitScheduler::default(),
+            last_cleanup_at: now,
         }
     }
 
     /// Takes a report. The first one of a stream makes it known.
     pub fn report(&mut self, stream: StreamId, report: v1::ShareReport, now: Instant) {
         let mut node = self.nodes.remove(&stream).unwrap_or_else(|| Node {
-            heard: now,
+            last_report_at: now,
             is_connected: true,
             sequence: 0,
-            renewed: 0,
-            answered: now,
-            number: 0,
-            told: 0,
+            renewed_sequence: 0,
+            last_answer_at: now,
+            answer_number: 0,
+            sent_revision: 0,
             sites: BTreeMap::new(),
             questions: Vec::new(),
         });
-        (node.heard, node.sequence) = (now, report.sequence);
+        (node.last_report_at, node.sequence) = (now, report.sequence);
         // A site that is left out holds nothing, and its number never comes back.
         let mut before = std::mem::take(&mut node.sites);
         for mut demand in report.sites {
@@ -123,7 +123,7 @@ impl Allocator {
             }
             demand.standing = demand.standing.min(demand.open);
             let known = before.remove(&demand.site);
-            self.learn(&demand, known.is_none() && now < self.opens, now);
+            self.update_feedback(&demand, known.is_none() && now < self.grants_from, now);
             let site = match known {
                 Some(mut site) => {
                     site.update(demand, report.seen);
@@ -138,11 +138,11 @@ impl Allocator {
         }
         self.nodes.insert(stream, node);
         // Later than that, a node's memory is older than this allocator's.
-        let is_new = now < self.opens + HOLD_OFF;
+        let is_new = now < self.grants_from + HOLD_OFF;
         for throttle in report.remembered.iter().filter(|_| is_new) {
             if let Some(feedback) = self.feedback(&throttle.provider, now) {
-                feedback.remember(throttle, now);
-                self.is_revised = true;
+                feedback.restore(throttle, now);
+                self.throttles_changed = true;
             }
         }
         for signal in &report.signals {
@@ -153,7 +153,7 @@ impl Allocator {
             let nodes = self.nodes.values().filter(sends).count().max(1) as u32;
             if let Some(feedback) = self.feedback(&signal.provider, now) {
                 feedback.signal(signal, nodes, now);
-                self.is_revised = true;
+                self.throttles_changed = true;
             }
         }
     }
@@ -182,10 +182,10 @@ impl Allocator {
     }
 
     /// Puts a question into every node's next answer. Gives the number of nodes.
-    pub fn ask(&mut self, question: &v1::WhyQuestion) -> usize {
+    pub fn broadcast_question(&mut self, question: &v1::WhyQuestion) -> usize {
         let nodes = self.nodes.values_mut().filter(|node| node.is_connected);
-        let asked = nodes.map(|node| node.questions.push(question.clone()));
-        asked.fold(0, |count, ()| count + 1)
+        let queued = nodes.map(|node| node.questions.push(question.clone()));
+        queued.fold(0, |count, ()| count + 1)
     }
 
     /// Hands out what is due. `is_confirmed`: a majority has confirmed this leader within [`crate::CONFIRMED_FOR`]; if not, no share is
@@ -193,63 +193,64 @@ impl Allocator {
     pub fn run(&mut self, is_confirmed: bool, now: Instant) -> Output {
         let mut out = Output::default();
         self.expire(&mut out, now);
-        if self.is_revised && now >= self.tells_at {
-            (self.revision, self.is_revised) = (self.revision + 1, false);
-            self.tells_at = now + TELLING * (self.providers.len() * self.nodes.len()) as u32;
+        if self.throttles_changed && now >= self.next_broadcast_at {
+            (self.revision, self.throttles_changed) = (self.revision + 1, false);
+            self.next_broadcast_at =
+                now + BROADCAST_DELAY * (self.providers.len() * self.nodes.len()) as u32;
         }
         let mut sites: Vec<&mut Site> = Vec::new();
         for node in self.nodes.values_mut() {
-            let is_live = node.is_connected && now < node.heard + SILENT_AFTER;
+            let is_live = node.is_connected && now < node.last_report_at + SILENT_AFTER;
             for site in node.sites.values_mut() {
                 site.is_live = is_live;
                 sites.push(site);
             }
         }
-        let mut census = Census {
+        let mut census = UsageCounter {
             keys: &mut self.keys,
             providers: &mut self.providers,
-            inherited: self.inherited,
+            predecessor_until: self.predecessor_until,
             now,
         };
-        census.take(&mut sites);
-        out.wake = match sites.is_empty() && !self.is_revised {
+        census.recount(&mut sites);
+        out.wake = match sites.is_empty() && !self.throttles_changed {
             false => Some(now + TICK),
-            true => (!self.providers.is_empty()).then(|| now + UPKEEP_EVERY),
+            true => (!self.providers.is_empty()).then(|| now + CLEANUP_INTERVAL),
         };
         if is_confirmed {
             slots::trim(&mut sites, &mut self.keys, now);
         }
-        if is_confirmed && now >= self.opens {
-            for at in slots::allot(&mut sites, &mut self.keys, now) {
+        if is_confirmed && now >= self.grants_from {
+            for at in slots::allocate(&mut sites, &mut self.keys, now) {
                 let feedback = self.providers.get_mut(&sites[at].demand.provider);
                 if let Some(feedback) = feedback.filter(|one| one.open >= one.connections()) {
-                    feedback.is_in_the_way(now);
+                    feedback.widen_if_due(now);
                 }
             }
-            let next = permits::allot(&mut sites, &mut self.keys, &mut self.order, now);
+            let next = permits::allocate(&mut sites, &mut self.keys, &mut self.order, now);
             out.wake = out.wake.into_iter().chain(next).min();
         }
         self.answer(is_confirmed, &mut out, now);
         out
     }
 
-    fn feedback(&mut self, provider: &str, now: Instant) -> Option<&mut Feedback> {
+    fn feedback(&mut self, provider: &str, now: Instant) -> Option<&mut ProviderThrottle> {
         let has_room =
             self.providers.len() < PROVIDERS_MAX || crate::provider_name(provider) == provider;
         if !self.providers.contains_key(provider) && has_room {
-            (self.providers).insert(provider.to_owned(), Feedback::new(now));
+            (self.providers).insert(provider.to_owned(), ProviderThrottle::new(now));
         }
         self.providers.get_mut(provider)
     }
 
-    fn learn(&mut self, demand: &v1::SiteDemand, is_inherited: bool, now: Instant) {
+    fn update_feedback(&mut self, demand: &v1::SiteDemand, is_inherited: bool, now: Instant) {
         let feedback = match demand.slow_start {
             true => self.feedback(&demand.provider, now),
             false => self.providers.get_mut(&demand.provider),
         };
         if let Some(feedback) = feedback {
             feedback.adopt(if is_inherited { demand.open } else { 0 });
-            feedback.accepted(demand.accepted, now);
+            feedback.record_accepted(demand.accepted, now);
         }
     }
 
@@ -257,7 +258,7 @@ impl Allocator {
     fn expire(&mut self, out: &mut Output, now: Instant) {
         let is_gone = |_: &StreamId, node: &mut Node| match node.sites.is_empty() {
             true => !node.is_connected,
-            false => now >= node.heard + SHARE_LIFETIME + CLOSING_TIME,
+            false => now >= node.last_report_at + SHARE_LIFETIME + CLOSING_TIME,
         };
         for (stream, node) in self.nodes.extract_if(.., is_gone) {
             for site in node.sites.values() {
@@ -269,33 +270,35 @@ impl Allocator {
             }
             out.expired.push(stream);
         }
-        if now >= self.kept_up + UPKEEP_EVERY {
-            self.kept_up = now;
+        if now >= self.last_cleanup_at + CLEANUP_INTERVAL {
+            self.last_cleanup_at = now;
             let has_throttles =
-                |(name, one): (&String, &Feedback)| !one.throttles(name, now).is_empty();
-            self.is_revised |= self.providers.iter().any(has_throttles);
+                |(name, one): (&String, &ProviderThrottle)| !one.throttles(name, now).is_empty();
+            self.throttles_changed |= self.providers.iter().any(has_throttles);
             self.providers.retain(|_, feedback| feedback.expire(now));
             self.keys.retain(|_, key| !key.is_stale(now));
         }
     }
 
     fn answer(&mut self, is_confirmed: bool, out: &mut Output, now: Instant) {
-        let closed_for = self.opens.saturating_duration_since(now);
+        let hold_off_left = self.grants_from.saturating_duration_since(now);
         let mut restrictions = None;
         for (stream, node) in self.nodes.iter_mut().filter(|(_, node)| node.is_connected) {
-            let is_changed = |site: &Site| site.told.is_none() || !site.fresh.is_empty();
-            let is_due = node.sequence > node.renewed && now >= node.answered + RENEW_AFTER;
+            let is_changed =
+                |site: &Site| site.sent_in_answer.is_none() || !site.unsent_permits.is_empty();
+            let is_due =
+                node.sequence > node.renewed_sequence && now >= node.last_answer_at + RENEW_AFTER;
             let renews = is_confirmed && (is_due || node.sites.values().any(is_changed));
-            if !renews && node.told == self.revision && node.questions.is_empty() {
+            if !renews && node.sent_revision == self.revision && node.questions.is_empty() {
                 continue;
             }
-            node.number += 1;
+            node.answer_number += 1;
             let mut answer = v1::ShareAnswer {
-                number: node.number,
+                number: node.answer_number,
                 questions: std::mem::take(&mut node.questions),
                 ..Default::default()
             };
-            if std::mem::replace(&mut node.told, self.revision) != self.revision {
+            if std::mem::replace(&mut node.sent_revision, self.revision) != self.revision {
                 let all = restrictions.get_or_insert_with(|| v1::Restrictions {
                     throttles: (self.providers.iter())
                         .flat_map(|(name, feedback)| feedback.throttles(name, now))
@@ -306,15 +309,15 @@ impl Allocator {
                 answer.restrictions = Some(all.clone());
             }
             if is_confirmed {
-                (node.renewed, node.answered) = (node.sequence, now);
+                (node.renewed_sequence, node.last_answer_at) = (node.sequence, now);
                 answer.sequence = node.sequence;
                 for site in node.sites.values_mut() {
-                    site.told.get_or_insert(node.number);
+                    site.sent_in_answer.get_or_insert(node.answer_number);
                     answer.sites.push(v1::SiteShare {
                         site: site.demand.site,
                         connections: site.granted,
-                        permits: std::mem::take(&mut site.fresh),
-                        binding: binding::of(site, &self.keys, closed_for, now),
+                        permits: std::mem::take(&mut site.unsent_permits),
+                        binding: binding::binding_constraint(site, &self.keys, hold_off_left, now),
                     });
                 }
             }
@@ -323,10 +326,15 @@ impl Allocator {
     }
 }
 
-fn count_used<'a>(keys: &mut Keys, names: impl Iterator<Item = &'a str>, count: u32, now: Instant) {
+fn count_used<'a>(
+    keys: &mut LimitStates,
+    names: impl Iterator<Item = &'a str>,
+    count: u32,
+    now: Instant,
+) {
     for name in names {
         if let Some(key) = keys.get_mut(name) {
-            key.used(count, now);
+            key.record_used(count, now);
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use crate::turns::Turns;
+use crate::turns::FairScheduler;
 
 /// Each so many messages of a tenant is the oldest of its least urgent, as in the queue: urgent mail must not starve the rest.
-pub(crate) const AGE_EVERY: u32 = 8;
+pub(crate) const AGING_INTERVAL: u32 = 8;
 
 /// Where an item stands among those of its tenant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl<T> Flow<T> {
     fn take(&mut self) -> Option<T> {
         self.taken = self.taken.wrapping_add(1);
         let least = self.items.back()?.0.priority;
-        let place = match self.taken.is_multiple_of(AGE_EVERY) {
+        let place = match self.taken.is_multiple_of(AGING_INTERVAL) {
             true => self.items.partition_point(|(one, _)| one.priority > least),
             false => 0,
         };
@@ -47,7 +47,7 @@ impl<T> Flow<T> {
 pub struct FairQueue<T> {
     /// At most one is empty: it is kept so that a lone tenant's messages allocate nothing.
     flows: Vec<Flow<T>>,
-    turns: Turns,
+    turns: FairScheduler,
     len: usize,
 }
 
@@ -55,7 +55,7 @@ impl<T> Default for FairQueue<T> {
     fn default() -> FairQueue<T> {
         FairQueue {
             flows: Vec::new(),
-            turns: Turns::default(),
+            turns: FairScheduler::default(),
             len: 0,
         }
     }
@@ -83,11 +83,11 @@ impl<T> FairQueue<T> {
         self.len += 1;
     }
 
-    /// The next item of the tenants that `may` go. Of two that are equally due, the one with less mail goes first.
-    pub fn pop(&mut self, may: impl Fn(&str) -> bool) -> Option<T> {
+    /// The next item of the tenants that `is_eligible` go. Of two that are equally due, the one with less mail goes first.
+    pub fn pop(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<T> {
         let is_alone = self.flows.len() == 1;
         let ready = self.flows.iter_mut();
-        let mut ready = ready.filter(|flow| !flow.items.is_empty() && may(&flow.tenant));
+        let mut ready = ready.filter(|flow| !flow.items.is_empty() && is_eligible(&flow.tenant));
         let flow = match is_alone {
             true => ready.next()?,
             false => ready.min_by_key(|flow| (self.turns.lead(&flow.tenant), flow.items.len()))?,
@@ -95,18 +95,18 @@ impl<T> FairQueue<T> {
         let item = flow.take();
         self.len -= 1;
         if !is_alone {
-            self.turns.served(&flow.tenant, flow.weight);
+            self.turns.charge(&flow.tenant, flow.weight);
             self.flows.retain(|flow| !flow.items.is_empty());
         }
         item
     }
 
-    /// Takes out the items that `goes` chooses. It sees each tenant's last item first.
-    pub fn extract(&mut self, mut goes: impl FnMut(&T) -> bool) -> Vec<T> {
+    /// Takes out the items that `predicate` chooses. It sees each tenant's last item first.
+    pub fn extract(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Vec<T> {
         let mut taken = Vec::new();
         for flow in &mut self.flows {
             for place in (0..flow.items.len()).rev() {
-                if goes(&flow.items[place].1) {
+                if predicate(&flow.items[place].1) {
                     taken.extend(flow.items.remove(place).map(|(_, item)| item));
                 }
             }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_go_by_their_weights() {
+    fn tenants_are_served_by_weight() {
         let mut queue = FairQueue::default();
         for n in 0..400 {
             queue.push("heavy", 3, rank(0, n), "heavy");
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_message_passes_a_campaign_and_a_quiet_tenant_saves_nothing_up() {
+    fn idle_tenant_goes_next_but_accrues_no_credit() {
         let mut queue = FairQueue::default();
         (0..100).for_each(|n| queue.push("campaign", 1, rank(0, n), 'c'));
         take(&mut queue, 50);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn priority_goes_before_age_and_starves_nobody() {
+    fn priority_beats_age_without_starvation() {
         let mut queue = FairQueue::default();
         queue.push("a", 1, rank(0, 2), 101);
         queue.push("a", 1, rank(0, 1), 100);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_that_may_not_go_holds_up_no_other() {
+    fn blocked_tenant_does_not_delay_others() {
         let mut queue = FairQueue::default();
         queue.push("a", 1, rank(0, 1), 1);
         assert_eq!(queue.pop(|tenant| tenant != "a"), None);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::{RATE_SPAN, millis};
+use crate::{RATE_WINDOW, millis};
 
 /// Connections with which a known provider begins.
 const WINDOW_START: f64 = 2.0;
@@ -15,13 +15,13 @@ const WIDEN_AFTER: Duration = Duration::from_secs(1);
 /// The same after a refusal.
 const WIDEN_CAUTIOUSLY_AFTER: Duration = Duration::from_secs(15);
 /// How long no more connections are tried after one too many.
-const FEWER_FOR: Duration = Duration::from_secs(60);
+const WINDOW_HOLD_TIME: Duration = Duration::from_secs(60);
 /// Messages a second: the lowest first guess at a rate, and the lowest rate.
 const RATE_FIRST_MIN: f64 = 1.0;
 const RATE_MIN: f64 = 1.0 / 60.0;
 /// What is left of the rate after a request to slow down, and after a pause, which costs more.
-const KEPT_BY_SLOWING: f64 = 0.7;
-const KEPT_BY_PAUSE: f64 = 0.5;
+const SLOW_DOWN_FACTOR: f64 = 0.7;
+const PAUSE_FACTOR: f64 = 0.5;
 /// By how much the rate grows in a second of sending, until a second refusal has shown where the limit lies.
 const GROWTH_SEARCHING: f64 = 0.1;
 /// By how much it grows afterwards in the time of one pause. The longer a refusal stops the mail, the more seldom one is risked.
@@ -33,19 +33,19 @@ const PAUSE_DOUBLED_MAX: Duration = Duration::from_secs(600);
 /// The longest pause that a node may ask for: the longest of a reply rule.
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// What was learned is forgotten after so long without a refusal.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(900);
+const LEARNED_LIMIT_TTL: Duration = Duration::from_secs(900);
 /// A provider without connections for so long starts slowly again.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
 
 /// The rule and the reply behind a restriction.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Cause {
+pub(crate) struct ThrottleCause {
     pub(crate) rule: String,
     pub(crate) reply: String,
 }
 
 #[derive(Debug)]
-pub(crate) struct Feedback {
+pub(crate) struct ProviderThrottle {
     window: f64,
     /// The window is not widened by time before this, nor by success before `held_until`.
     widened: Instant,
@@ -54,33 +54,33 @@ pub(crate) struct Feedback {
     rate: Option<f64>,
     growth: f64,
     /// Refusals since the last success.
-    in_a_row: u32,
+    consecutive_rejections: u32,
     /// The end of the last pause, or the last refusal; `None`: there was none.
-    pub(crate) calm_from: Option<Instant>,
-    pub(crate) cause: Cause,
+    pub(crate) backoff_until: Option<Instant>,
+    pub(crate) cause: ThrottleCause,
     /// Tenants that are paused.
-    senders: BTreeMap<String, (Instant, Cause)>,
+    paused_tenants: BTreeMap<String, (Instant, ThrottleCause)>,
     /// Over all nodes, as of the last run.
     pub(crate) open: u32,
-    pub(crate) standing: u32,
-    pub(crate) active: Instant,
+    pub(crate) established: u32,
+    pub(crate) last_active: Instant,
 }
 
-impl Feedback {
-    pub(crate) fn new(now: Instant) -> Feedback {
-        Feedback {
+impl ProviderThrottle {
+    pub(crate) fn new(now: Instant) -> ProviderThrottle {
+        ProviderThrottle {
             window: WINDOW_START,
             widened: now,
             held_until: now,
             rate: None,
             growth: GROWTH_SEARCHING,
-            in_a_row: 0,
-            calm_from: None,
-            cause: Cause::default(),
-            senders: BTreeMap::new(),
+            consecutive_rejections: 0,
+            backoff_until: None,
+            cause: ThrottleCause::default(),
+            paused_tenants: BTreeMap::new(),
             open: 0,
-            standing: 0,
-            active: now,
+            established: 0,
+            last_active: now,
         }
     }
 
@@ -100,20 +100,20 @@ impl Feedback {
 
     /// Connections that were open before this allocator heard of them.
     pub(crate) fn adopt(&mut self, connections: u32) {
-        if self.calm_from.is_none() {
+        if self.backoff_until.is_none() {
             self.window += f64::from(connections);
         }
     }
 
-    pub(crate) fn accepted(&mut self, count: u32, now: Instant) {
+    pub(crate) fn record_accepted(&mut self, count: u32, now: Instant) {
         // What was under way when a pause began says nothing of the time after it.
-        if count == 0 || self.calm_from.is_some_and(|from| now < from) {
+        if count == 0 || self.backoff_until.is_some_and(|from| now < from) {
             return;
         }
-        self.in_a_row = 0;
+        self.consecutive_rejections = 0;
         let count = f64::from(count);
         if now >= self.held_until {
-            let step = self.calm_from.map_or(1.0, |_| 1.0 / self.window);
+            let step = self.backoff_until.map_or(1.0, |_| 1.0 / self.window);
             let useful = self.window.max(f64::from(self.open) * 2.0);
             self.window = (self.window + count * step).min(useful);
         }
@@ -123,122 +123,129 @@ impl Feedback {
     }
 
     /// The window keeps a site without any connection waiting.
-    pub(crate) fn is_in_the_way(&mut self, now: Instant) {
-        let after = match self.calm_from {
+    pub(crate) fn widen_if_due(&mut self, now: Instant) {
+        let after = match self.backoff_until {
             Some(_) => WIDEN_CAUTIOUSLY_AFTER,
             None => WIDEN_AFTER,
         };
-        if now >= self.widened.max(self.held_until) + after && self.in_a_row == 0 {
+        if now >= self.widened.max(self.held_until) + after && self.consecutive_rejections == 0 {
             (self.window, self.widened) = (self.window + 1.0, now);
         }
     }
 
     /// A refusal. `nodes`: how many send to the provider.
     pub(crate) fn signal(&mut self, signal: &v1::ProviderSignal, nodes: u32, now: Instant) {
-        let cause = Cause {
+        let cause = ThrottleCause {
             rule: signal.rule.clone(),
             reply: signal.reply.clone(),
         };
         let pause = Duration::from_millis(signal.pause_ms.into()).min(PAUSE_MAX);
-        let kept = match signal.kind() {
+        let factor = match signal.kind() {
             v1::SignalKind::Unspecified => return,
             v1::SignalKind::Pause if !signal.tenant.is_empty() => {
-                self.senders
+                self.paused_tenants
                     .insert(signal.tenant.clone(), (now + pause, cause));
                 return;
             }
             v1::SignalKind::FewerConnections => {
-                self.window = self.window.min(f64::from(self.standing.max(1)));
-                self.held_until = now + FEWER_FOR;
-                self.calm_from = self.calm_from.max(Some(now));
+                self.window = self.window.min(f64::from(self.established.max(1)));
+                self.held_until = now + WINDOW_HOLD_TIME;
+                self.backoff_until = self.backoff_until.max(Some(now));
                 self.cause = cause;
                 return;
             }
-            v1::SignalKind::SlowDown => KEPT_BY_SLOWING,
-            v1::SignalKind::Pause => KEPT_BY_PAUSE,
+            v1::SignalKind::SlowDown => SLOW_DOWN_FACTOR,
+            v1::SignalKind::Pause => PAUSE_FACTOR,
         };
         // Refusals of what was under way together are one lesson, but the longest pause holds.
-        if let Some(until) = self.calm_from.filter(|until| now < *until) {
+        if let Some(until) = self.backoff_until.filter(|until| now < *until) {
             if signal.kind() == v1::SignalKind::Pause && now + pause > until {
-                (self.calm_from, self.cause) = (Some(now + pause), cause);
+                (self.backoff_until, self.cause) = (Some(now + pause), cause);
                 self.window = 1.0;
             }
             return;
         }
-        let seen = f64::from(signal.accepted) * f64::from(nodes) / RATE_SPAN.as_secs_f64();
-        let is_searching = self.rate.is_none() || self.in_a_row > 0;
+        let observed_rate =
+            f64::from(signal.accepted) * f64::from(nodes) / RATE_WINDOW.as_secs_f64();
+        let is_searching = self.rate.is_none() || self.consecutive_rejections > 0;
         self.rate = Some(match self.rate {
-            None => (seen * kept * kept).max(RATE_FIRST_MIN),
-            Some(rate) => (rate.min((seen * 2.0).max(RATE_FIRST_MIN)) * kept).max(RATE_MIN),
+            None => (observed_rate * factor * factor).max(RATE_FIRST_MIN),
+            Some(rate) => {
+                (rate.min((observed_rate * 2.0).max(RATE_FIRST_MIN)) * factor).max(RATE_MIN)
+            }
         });
         if !is_searching || pause > crate::LONG_PAUSE {
             self.growth = GROWTH_PER_PAUSE / pause.as_secs_f64().max(1.0);
         }
-        self.window = match (signal.kind(), self.in_a_row) {
+        self.window = match (signal.kind(), self.consecutive_rejections) {
             (v1::SignalKind::SlowDown, 0) => (self.window.min(f64::from(self.open)) / 2.0).max(1.0),
             _ => 1.0,
         };
-        let doubled = pause.saturating_mul(1 << self.in_a_row.min(16));
+        let doubled = pause.saturating_mul(1 << self.consecutive_rejections.min(16));
         let until = now + doubled.min(PAUSE_DOUBLED_MAX).max(pause);
-        (self.calm_from, self.widened, self.cause) = (Some(until), until, cause);
-        self.in_a_row += 1;
+        (self.backoff_until, self.widened, self.cause) = (Some(until), until, cause);
+        self.consecutive_rejections += 1;
     }
 
     /// Takes over what a node knows from an earlier allocator.
-    pub(crate) fn remember(&mut self, throttle: &v1::Throttle, now: Instant) {
+    pub(crate) fn restore(&mut self, throttle: &v1::Throttle, now: Instant) {
         let until = now + Duration::from_millis(throttle.paused_ms.into()).min(PAUSE_MAX);
-        let cause = Cause {
+        let cause = ThrottleCause {
             rule: throttle.rule.clone(),
             reply: throttle.reply.clone(),
         };
         if !throttle.tenant.is_empty() {
-            let known = self.senders.entry(throttle.tenant.clone());
+            let known = self.paused_tenants.entry(throttle.tenant.clone());
             known.or_insert((until, cause));
-        } else if self.rate.is_none() || throttle.paused_ms > 0 && self.calm_from < Some(until) {
+        } else if self.rate.is_none() || throttle.paused_ms > 0 && self.backoff_until < Some(until)
+        {
             let rate = match throttle.per_hour {
                 0 => RATE_FIRST_MIN,
                 per_hour => (f64::from(per_hour) / 3600.0).max(RATE_MIN),
             };
-            (self.rate, self.calm_from, self.cause) = (Some(rate), Some(until), cause);
-            (self.window, self.growth) = (1.0, GROWTH_PER_PAUSE / RATE_SPAN.as_secs_f64());
+            (self.rate, self.backoff_until, self.cause) = (Some(rate), Some(until), cause);
+            (self.window, self.growth) = (1.0, GROWTH_PER_PAUSE / RATE_WINDOW.as_secs_f64());
         }
     }
 
     /// A person ends the pause of a tenant, or with an empty name all pauses. Says whether there was one.
     pub(crate) fn resume(&mut self, tenant: &str, now: Instant) -> bool {
-        let before = self.senders.len();
-        self.senders
+        let before = self.paused_tenants.len();
+        self.paused_tenants
             .retain(|paused, _| !tenant.is_empty() && paused != tenant);
-        let ends = tenant.is_empty() && self.calm_from > Some(now);
+        let ends = tenant.is_empty() && self.backoff_until > Some(now);
         if ends {
-            (self.calm_from, self.widened) = (Some(now), now);
+            (self.backoff_until, self.widened) = (Some(now), now);
         }
-        ends || self.senders.len() < before
+        ends || self.paused_tenants.len() < before
     }
 
     /// Forgets what is over. Says whether anything is left.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
-        self.senders.retain(|_, (until, _)| now < *until);
-        if (self.calm_from).is_some_and(|from| now >= from + FORGOTTEN_AFTER) {
-            (self.calm_from, self.rate, self.in_a_row) = (None, None, 0);
+        self.paused_tenants.retain(|_, (until, _)| now < *until);
+        if (self.backoff_until).is_some_and(|from| now >= from + LEARNED_LIMIT_TTL) {
+            (self.backoff_until, self.rate, self.consecutive_rejections) = (None, None, 0);
             self.growth = GROWTH_SEARCHING;
         }
-        self.calm_from.is_some() || !self.senders.is_empty() || now < self.active + IDLE_AFTER
+        self.backoff_until.is_some()
+            || !self.paused_tenants.is_empty()
+            || now < self.last_active + IDLE_AFTER
     }
 
     /// What the nodes must know.
     pub(crate) fn throttles(&self, provider: &str, now: Instant) -> Vec<v1::Throttle> {
-        let throttle = |tenant: &str, until: Instant, per_hour, cause: &Cause| v1::Throttle {
-            provider: provider.to_owned(),
-            tenant: tenant.to_owned(),
-            paused_ms: millis(until.saturating_duration_since(now)),
-            per_hour,
-            rule: cause.rule.clone(),
-            reply: cause.reply.clone(),
-        };
-        let all = self.calm_from.filter(|_| self.is_throttled());
+        let throttle =
+            |tenant: &str, until: Instant, per_hour, cause: &ThrottleCause| v1::Throttle {
+                provider: provider.to_owned(),
+                tenant: tenant.to_owned(),
+                paused_ms: millis(until.saturating_duration_since(now)),
+                per_hour,
+                rule: cause.rule.clone(),
+                reply: cause.reply.clone(),
+            };
+        let all = self.backoff_until.filter(|_| self.is_throttled());
         let all = all.map(|until| throttle("", until, self.per_hour(), &self.cause));
-        let senders = self.senders.iter();
+        let senders = self.paused_tenants.iter();
         let senders = senders.map(|(tenant, (until, cause))| throttle(tenant, *until, 0, cause));
         all.into_iter().chain(senders).collect()
     }

@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::hourly;
+use crate::hourly_rate;
 use crate::meter::Meter;
-use crate::turns::Turns;
+use crate::turns::FairScheduler;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Under a rate there are no more connections than get a message within this time: hosts end those that stay silent for long.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(30);
+pub(crate) const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// A tenant or a pool has so many at least, whatever its rate: one host that does not answer must not take them all.
 const WIDE_SLOTS_MIN: u32 = 8;
 
-pub(crate) type Keys = HashMap<Arc<str>, Key>;
+pub(crate) type LimitStates = HashMap<Arc<str>, LimitState>;
 
 /// What all sites hold of a limit. It is counted anew in each run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,39 +35,39 @@ pub(crate) struct Load {
 }
 
 #[derive(Debug)]
-pub(crate) struct Key {
+pub(crate) struct LimitState {
     pub(crate) limit: v1::SharedLimit,
     /// It comes from a provider's replies. Its rate changes all the time, so it is only a spacing.
     pub(crate) is_learned: bool,
     pub(crate) paused_until: Option<Instant>,
     pub(crate) load: Load,
     pub(crate) meter: Meter,
-    pub(crate) turns: Turns,
+    pub(crate) turns: FairScheduler,
     /// When a site last named it.
-    pub(crate) named: Instant,
+    pub(crate) last_referenced: Instant,
     /// When its rate last kept a message waiting.
-    pub(crate) rate_bound: Option<Instant>,
+    pub(crate) rate_blocked_at: Option<Instant>,
     /// When its connections last did.
-    pub(crate) slots_bound: Option<Instant>,
+    pub(crate) slots_blocked_at: Option<Instant>,
 }
 
-impl Key {
-    pub(crate) fn new(inherited: Option<Instant>, now: Instant) -> Key {
-        Key {
+impl LimitState {
+    pub(crate) fn new(predecessor_until: Option<Instant>, now: Instant) -> LimitState {
+        LimitState {
             limit: v1::SharedLimit::default(),
             is_learned: false,
             paused_until: None,
             load: Load::default(),
-            meter: Meter::new(inherited),
-            turns: Turns::default(),
-            named: now,
-            rate_bound: None,
-            slots_bound: None,
+            meter: Meter::new(predecessor_until),
+            turns: FairScheduler::default(),
+            last_referenced: now,
+            rate_blocked_at: None,
+            slots_blocked_at: None,
         }
     }
 
     /// Takes a site's view of the limit; `first`: in this run. While a change reaches the nodes, the lowest values hold.
-    pub(crate) fn name(&mut self, limit: &v1::SharedLimit, first: bool) {
+    pub(crate) fn merge_limit(&mut self, limit: &v1::SharedLimit, first: bool) {
         if self.limit == *limit {
             return;
         }
@@ -87,13 +87,13 @@ impl Key {
 
     /// The time between two messages; zero without a rate.
     pub(crate) fn interval(&self) -> Duration {
-        hourly(&self.limit).map_or(Duration::ZERO, |rate| HOUR / rate)
+        hourly_rate(&self.limit).map_or(Duration::ZERO, |rate| HOUR / rate)
     }
 
     /// The number of connection slots.
     pub(crate) fn slots(&self) -> u32 {
-        let per_hour = (HOUR.as_secs() / SILENCE_MAX.as_secs()) as u32;
-        let useful = hourly(&self.limit).map_or(u32::MAX, |rate| rate.div_ceil(per_hour));
+        let per_hour = (HOUR.as_secs() / CONNECTION_IDLE_MAX.as_secs()) as u32;
+        let useful = hourly_rate(&self.limit).map_or(u32::MAX, |rate| rate.div_ceil(per_hour));
         let useful = useful.max(if self.limit.is_wide {
             WIDE_SLOTS_MIN
         } else {
@@ -116,21 +116,23 @@ impl Key {
         match self.is_learned {
             true => Some(spaced.max(now + self.pause_left(now))),
             false => {
-                let room = self.meter.room_at(&self.limit, self.load.outstanding, now);
+                let room = self
+                    .meter
+                    .capacity_at(&self.limit, self.load.outstanding, now);
                 Some(spaced.max(room?))
             }
         }
     }
 
-    pub(crate) fn used(&mut self, count: u32, now: Instant) {
+    pub(crate) fn record_used(&mut self, count: u32, now: Instant) {
         if !self.is_learned {
-            self.meter.used(&self.limit, count, now);
+            self.meter.record_used(&self.limit, count, now);
         }
     }
 
     /// Nothing that it remembers counts any more.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         let memory = if self.is_learned { HOUR / 60 } else { HOUR };
-        now >= self.named + memory
+        now >= self.last_referenced + memory
     }
 }

@@ -40,10 +40,10 @@ pub const HOLD_OFF: Duration = CONFIRMED_FOR
 /// A longer pause closes connections and sends mail back to the queue. Through a shorter one both wait.
 pub const LONG_PAUSE: Duration = Duration::from_secs(10);
 /// The time over which nodes count accepted messages.
-pub const RATE_SPAN: Duration = Duration::from_secs(10);
+pub const RATE_WINDOW: Duration = Duration::from_secs(10);
 
 /// The tightest rate of a limit, in messages an hour.
-pub fn hourly(limit: &v1::SharedLimit) -> Option<u32> {
+pub fn hourly_rate(limit: &v1::SharedLimit) -> Option<u32> {
     let rates = [
         limit.per_second.saturating_mul(3600),
         limit.per_minute.saturating_mul(60),
@@ -58,7 +58,7 @@ pub fn provider_name(key: &str) -> &str {
 }
 
 /// A rate for people, like `10 messages a second`.
-pub fn rate_text(per_hour: u32) -> String {
+pub fn format_rate(per_hour: u32) -> String {
     let (count, unit) = match per_hour {
         _ if per_hour.is_multiple_of(3600) || per_hour >= 36_000 => (per_hour / 3600, "a second"),
         _ if per_hour.is_multiple_of(60) || per_hour >= 3600 => (per_hour / 60, "a minute"),

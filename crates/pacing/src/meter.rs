@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-const SPANS: [Duration; 3] = [
+const WINDOWS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(60),
     Duration::from_secs(3600),
@@ -21,13 +21,13 @@ const RESOLUTION: u32 = 1000;
 
 /// The uses within one span.
 #[derive(Debug, Default)]
-struct Uses {
+struct SlidingWindow {
     /// First use, last use and count of each group.
     groups: VecDeque<(Instant, Instant, u32)>,
     total: u32,
 }
 
-impl Uses {
+impl SlidingWindow {
     fn add(&mut self, count: u32, span: Duration, now: Instant) {
         while let Some((.., old)) = self.groups.pop_front_if(|(_, last, _)| *last + span <= now) {
             self.total = self.total.saturating_sub(old);
@@ -58,7 +58,7 @@ impl Uses {
 pub(crate) struct Meter {
     /// When the last permit was due.
     last: Option<Instant>,
-    uses: [Uses; 3],
+    uses: [SlidingWindow; 3],
 }
 
 fn rates(limit: &v1::SharedLimit) -> [u32; 3] {
@@ -78,14 +78,14 @@ impl Meter {
     }
 
     /// When every span has room beside the permits that are `outstanding`; `None`: only after one of those is reported.
-    pub(crate) fn room_at(
+    pub(crate) fn capacity_at(
         &self,
         limit: &v1::SharedLimit,
         outstanding: u32,
         now: Instant,
     ) -> Option<Instant> {
         let mut at = now;
-        for ((rate, span), uses) in rates(limit).into_iter().zip(SPANS).zip(&self.uses) {
+        for ((rate, span), uses) in rates(limit).into_iter().zip(WINDOWS).zip(&self.uses) {
             if rate > 0 {
                 let room = rate.checked_sub(outstanding).filter(|room| *room > 0)?;
                 at = at.max(uses.below_at(room, span).unwrap_or(now));
@@ -94,15 +94,15 @@ impl Meter {
         Some(at)
     }
 
-    pub(crate) fn granted(&mut self, interval: Duration, now: Instant) {
+    pub(crate) fn record_grant(&mut self, interval: Duration, now: Instant) {
         let earliest = now.checked_sub(CATCH_UP).unwrap_or(now);
         let due = self.last.map_or(now, |last| earliest.max(last + interval));
         self.last = Some(due);
     }
 
     /// The host has seen these messages by now.
-    pub(crate) fn used(&mut self, limit: &v1::SharedLimit, count: u32, now: Instant) {
-        for ((rate, span), uses) in rates(limit).into_iter().zip(SPANS).zip(&mut self.uses) {
+    pub(crate) fn record_used(&mut self, limit: &v1::SharedLimit, count: u32, now: Instant) {
+        for ((rate, span), uses) in rates(limit).into_iter().zip(WINDOWS).zip(&mut self.uses) {
             if rate > 0 && count > 0 {
                 uses.add(count, span, now);
             }

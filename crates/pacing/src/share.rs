@@ -9,7 +9,7 @@ use crate::SHARE_LIFETIME;
 /// A permit that no connection took within this time goes back: saved up, permits would leave in a burst.
 const PERMIT_LIFETIME: Duration = Duration::from_millis(500);
 
-/// Leave for one message to begin. It ends in [`Share::unused`], or in [`Share::used`] and [`Share::ended`].
+/// Leave for one message to begin. It ends in [`Share::return_unused`], or in [`Share::mark_used`] and [`Share::mark_ended`].
 #[derive(Debug)]
 #[must_use = "the allocator counts a permit until it is reported"]
 pub struct Permit {
@@ -19,12 +19,12 @@ pub struct Permit {
 
 /// One tenant's permits.
 #[derive(Debug)]
-struct Account {
+struct TenantPermits {
     tenant: String,
     held: u32,
-    got: Instant,
+    received_at: Instant,
     /// Taken, and not answered by the host yet.
-    begun: u32,
+    in_flight: u32,
     used: u32,
     returned: u32,
     running: u32,
@@ -39,19 +39,19 @@ pub struct Share {
     is_attached: bool,
     /// Counts streams: the next allocator knows nothing of this one's permits.
     stream: u64,
-    accounts: Vec<Account>,
-    binding: Option<v1::Constraint>,
+    accounts: Vec<TenantPermits>,
+    binding_constraint: Option<v1::Constraint>,
 }
 
 impl Share {
     /// Takes an answer to the report that was `sent` then. Says whether the allocator waits to hear of the change.
     pub fn apply(&mut self, share: v1::SiteShare, sent: Instant, now: Instant) -> bool {
         let is_lowered = share.connections < self.connections;
-        (self.connections, self.binding) = (share.connections, share.binding);
+        (self.connections, self.binding_constraint) = (share.connections, share.binding);
         (self.valid_until, self.is_attached) = (Some(sent + SHARE_LIFETIME), true);
         for permits in share.permits {
             let account = self.account(&permits.tenant, now);
-            (account.held, account.got) = (account.held + permits.count, now);
+            (account.held, account.received_at) = (account.held + permits.count, now);
         }
         is_lowered
     }
@@ -61,12 +61,17 @@ impl Share {
         self.is_attached = false;
         self.stream += 1;
         for account in &mut self.accounts {
-            (account.held, account.begun, account.used, account.returned) = (0, 0, 0, 0);
+            (
+                account.held,
+                account.in_flight,
+                account.used,
+                account.returned,
+            ) = (0, 0, 0, 0);
         }
     }
 
     /// The site is left out of reports from now on, which gives everything back.
-    pub fn give_up(&mut self) {
+    pub fn release(&mut self) {
         let stream = self.stream + 1;
         *self = Share {
             stream,
@@ -85,7 +90,7 @@ impl Share {
     }
 
     /// Connections that may stay open.
-    pub fn may_keep(&self, now: Instant) -> u32 {
+    pub fn keep_limit(&self, now: Instant) -> u32 {
         if self.is_valid(now) {
             self.connections
         } else {
@@ -94,9 +99,9 @@ impl Share {
     }
 
     /// Up to so many connections, new ones may be opened.
-    pub fn may_open(&self, now: Instant) -> u32 {
+    pub fn open_limit(&self, now: Instant) -> u32 {
         if self.is_attached {
-            self.may_keep(now)
+            self.keep_limit(now)
         } else {
             0
         }
@@ -105,7 +110,8 @@ impl Share {
     /// The permits that a tenant has.
     pub fn permits(&self, tenant: &str, now: Instant) -> u32 {
         let account = self.accounts.iter().find(|one| one.tenant == tenant);
-        let account = account.filter(|one| self.is_valid(now) && now < one.got + PERMIT_LIFETIME);
+        let account =
+            account.filter(|one| self.is_valid(now) && now < one.received_at + PERMIT_LIFETIME);
         account.map_or(0, |account| account.held)
     }
 
@@ -113,7 +119,7 @@ impl Share {
     pub fn take(&mut self, tenant: &str, now: Instant) -> Option<Permit> {
         self.permits(tenant, now).checked_sub(1)?;
         let account = self.account(tenant, now);
-        (account.held, account.begun) = (account.held - 1, account.begun + 1);
+        (account.held, account.in_flight) = (account.held - 1, account.in_flight + 1);
         Some(Permit {
             tenant: tenant.to_owned(),
             stream: self.stream,
@@ -121,25 +127,25 @@ impl Share {
     }
 
     /// Nothing was sent with the permit.
-    pub fn unused(&mut self, permit: Permit, now: Instant) {
+    pub fn return_unused(&mut self, permit: Permit, now: Instant) {
         if permit.stream == self.stream {
             let account = self.account(&permit.tenant, now);
-            (account.begun, account.returned) = (account.begun - 1, account.returned + 1);
+            (account.in_flight, account.returned) = (account.in_flight - 1, account.returned + 1);
         }
     }
 
     /// The host has answered the permit's message, or never will.
-    pub fn used(&mut self, permit: &Permit, now: Instant) {
+    pub fn mark_used(&mut self, permit: &Permit, now: Instant) {
         let is_current = permit.stream == self.stream;
         let account = self.account(&permit.tenant, now);
         account.running += 1;
         if is_current {
-            (account.begun, account.used) = (account.begun - 1, account.used + 1);
+            (account.in_flight, account.used) = (account.in_flight - 1, account.used + 1);
         }
     }
 
     /// The transaction of a used permit has ended.
-    pub fn ended(&mut self, permit: Permit, now: Instant) {
+    pub fn mark_ended(&mut self, permit: Permit, now: Instant) {
         self.account(&permit.tenant, now).running -= 1;
     }
 
@@ -157,7 +163,7 @@ impl Share {
                 flows.len() - 1
             });
             let flow = &mut flows[place];
-            let kept = match now < account.got + PERMIT_LIFETIME {
+            let kept = match now < account.received_at + PERMIT_LIFETIME {
                 true => account.held.min(flow.waiting),
                 false => 0,
             };
@@ -165,14 +171,14 @@ impl Share {
             flow.used = std::mem::take(&mut account.used);
             (flow.running, account.held) = (account.running, kept);
             // The allocator takes each permit that it has not heard of for a message that still waits.
-            flow.waiting += account.begun;
+            flow.waiting += account.in_flight;
         }
-        (self.accounts).retain(|one| one.held + one.begun + one.running > 0);
+        (self.accounts).retain(|one| one.held + one.in_flight + one.running > 0);
     }
 
     /// Permits that connections have taken and the allocator has not heard of.
-    pub fn begun(&self) -> u32 {
-        self.accounts.iter().map(|account| account.begun).sum()
+    pub fn in_flight(&self) -> u32 {
+        self.accounts.iter().map(|account| account.in_flight).sum()
     }
 
     /// No permit is held or left to report.
@@ -181,18 +187,18 @@ impl Share {
     }
 
     /// What keeps mail waiting, as the allocator last said.
-    pub fn binding(&self) -> Option<&v1::Constraint> {
-        self.binding.as_ref()
+    pub fn binding_constraint(&self) -> Option<&v1::Constraint> {
+        self.binding_constraint.as_ref()
     }
 
-    fn account(&mut self, tenant: &str, now: Instant) -> &mut Account {
+    fn account(&mut self, tenant: &str, now: Instant) -> &mut TenantPermits {
         let known = self.accounts.iter().position(|one| one.tenant == tenant);
         let place = known.unwrap_or_else(|| {
-            self.accounts.push(Account {
+            self.accounts.push(TenantPermits {
                 tenant: tenant.to_owned(),
                 held: 0,
-                got: now,
-                begun: 0,
+                received_at: now,
+                in_flight: 0,
                 used: 0,
                 returned: 0,
                 running: 0,

@@ -4,39 +4,40 @@
 use std::collections::HashMap;
 
 /// Virtual time that a message of weight 1 takes. Weights go to 1,000, so rounding costs less than a thousandth.
-const MESSAGE: u64 = 1 << 20;
+const MESSAGE_COST: u64 = 1 << 20;
 /// Tenants that are remembered before those who are not ahead are forgotten.
-const REMEMBERED_MIN: usize = 64;
+const PRUNE_THRESHOLD_MIN: usize = 64;
 
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
-    now: u64,
+pub(crate) struct FairScheduler {
+    virtual_time: u64,
     /// When each tenant's last message ends.
-    ends: HashMap<String, u64>,
+    finish_times: HashMap<String, u64>,
     prune_at: usize,
 }
 
-impl Turns {
+impl FairScheduler {
     /// How far a tenant is ahead of its share. The lowest goes first.
     pub(crate) fn lead(&self, tenant: &str) -> u64 {
-        let end = self.ends.get(tenant);
-        end.map_or(0, |end| end.saturating_sub(self.now))
+        let end = self.finish_times.get(tenant);
+        end.map_or(0, |end| end.saturating_sub(self.virtual_time))
     }
 
     /// A message of the tenant begins.
-    pub(crate) fn served(&mut self, tenant: &str, weight: u32) {
-        let length = MESSAGE / u64::from(weight.max(1));
-        if let Some(end) = self.ends.get_mut(tenant) {
-            self.now = self.now.max(*end);
-            *end = self.now + length;
+    pub(crate) fn charge(&mut self, tenant: &str, weight: u32) {
+        let length = MESSAGE_COST / u64::from(weight.max(1));
+        if let Some(end) = self.finish_times.get_mut(tenant) {
+            self.virtual_time = self.virtual_time.max(*end);
+            *end = self.virtual_time + length;
             return;
         }
-        if self.ends.len() >= self.prune_at.max(REMEMBERED_MIN) {
+        if self.finish_times.len() >= self.prune_at.max(PRUNE_THRESHOLD_MIN) {
             // Tenants that each send one message never move the time: move it past them.
-            self.now += MESSAGE;
-            self.ends.retain(|_, end| *end > self.now);
-            self.prune_at = 2 * self.ends.len();
+            self.virtual_time += MESSAGE_COST;
+            self.finish_times.retain(|_, end| *end > self.virtual_time);
+            self.prune_at = 2 * self.finish_times.len();
         }
-        self.ends.insert(tenant.to_owned(), self.now + length);
+        self.finish_times
+            .insert(tenant.to_owned(), self.virtual_time + length);
     }
 }

@@ -13,7 +13,7 @@ const SENDERS_NAMED_MAX: usize = 3;
 
 /// How clients may log in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Offer {
+pub struct LoginOffer {
     /// Without TLS too.
     pub in_clear: bool,
     /// Nothing is taken before it.
@@ -23,7 +23,7 @@ pub struct Offer {
 }
 
 /// Whether clients may log in here; `None`: they cannot, or nobody has an account.
-pub fn offer(catalog: &Catalog, client: &Client) -> Option<Offer> {
+pub fn offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
     let listener = &client.listener;
     let required = match listener.auth {
         AuthUse::Off => return None,
@@ -31,9 +31,9 @@ pub fn offer(catalog: &Catalog, client: &Client) -> Option<Offer> {
         AuthUse::Optional => false,
         AuthUse::Required => true,
     };
-    let mut networks = listener.clear_networks.iter();
+    let mut networks = listener.cleartext_login_networks.iter();
     let own = client.address;
-    Some(Offer {
+    Some(LoginOffer {
         in_clear: own.is_some_and(|own| networks.any(|network| network.contains(&own))),
         required,
         tokens: catalog.token_issuer().is_some(),
@@ -45,29 +45,29 @@ pub fn offer(catalog: &Catalog, client: &Client) -> Option<Offer> {
 ///
 /// # Errors
 /// 535 5.7.13 for a suspended account, else 535 5.7.8.
-pub fn login(client: &Client, knows_password: bool) -> Verdict {
-    let why = match &client.account {
+pub fn login(client: &Client, password_ok: bool) -> Verdict {
+    let reason = match &client.account {
         None => "no account has this username",
-        Some(account) if knows_password => return may_log_in(account, client),
+        Some(account) if password_ok => return may_log_in(account, client),
         Some(_) => "the password is wrong",
     };
-    Err(Refusal::new(Reply::auth_failed(), why))
+    Err(Refusal::new(Reply::auth_failed(), reason))
 }
 
 fn may_log_in(account: &Account, client: &Client) -> Verdict {
     if account.suspended {
-        let why = format!("{} is suspended", account.name);
-        return Err(Refusal::new(Reply::account_suspended(), why));
+        let reason = format!("{} is suspended", account.name);
+        return Err(Refusal::new(Reply::account_suspended(), reason));
     }
-    if !account.may_come_from(client.address) {
-        let why = match client.address {
+    if !account.may_log_in_from(client.address) {
+        let reason = match client.address {
             Some(address) => format!("{address} is in none of the networks of {}", account.name),
             None => format!(
                 "{} logs in from its networks only, and the client's own address is not known",
                 account.name
             ),
         };
-        return Err(Refusal::new(Reply::auth_failed(), why));
+        return Err(Refusal::new(Reply::auth_failed(), reason));
     }
     Ok(())
 }
@@ -76,32 +76,32 @@ fn may_log_in(account: &Account, client: &Client) -> Verdict {
 ///
 /// # Errors
 /// 421 4.7.0 if the client could not log in any more, or has a password that is no longer the account's. It comes again and hears why.
-pub(crate) fn at_present<'a>(
+pub(crate) fn current_account<'a>(
     catalog: &'a Catalog,
     client: &Client,
 ) -> Verdict<Option<&'a Arc<Account>>> {
-    let Some(then) = &client.account else {
+    let Some(at_login) = &client.account else {
         return Ok(None);
     };
     let is_same = |now: &&Arc<Account>| {
-        let keeps_credential = match then.verifiers.first() {
+        let keeps_credential = match at_login.verifiers.first() {
             Some(password) => now.verifiers.contains(password),
-            None => now.service_account == then.service_account,
+            None => now.service_account == at_login.service_account,
         };
-        now.name == then.name && keeps_credential && may_log_in(now, client).is_ok()
+        now.name == at_login.name && keeps_credential && may_log_in(now, client).is_ok()
     };
-    match catalog.account(&then.username).filter(is_same) {
+    match catalog.account(&at_login.username).filter(is_same) {
         Some(now) => Ok(Some(now)),
         None => {
-            let why = format!("{} has changed since the login", then.name);
-            Err(Refusal::new(Reply::account_changed(), why))
+            let reason = format!("{} has changed since the login", at_login.name);
+            Err(Refusal::new(Reply::account_changed(), reason))
         }
     }
 }
 
 /// See [`crate::sender`].
 pub(crate) fn owns_sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
-    let Some(account) = at_present(catalog, client)? else {
+    let Some(account) = current_account(catalog, client)? else {
         return Ok(());
     };
     match sender {
@@ -117,11 +117,12 @@ pub(crate) fn owns_authors(
     client: &Client,
     authors: Result<&Authors, &AuthorError>,
 ) -> Verdict {
-    let Some(account) = at_present(catalog, client)? else {
+    let Some(account) = current_account(catalog, client)? else {
         return Ok(());
     };
-    let authors =
-        authors.map_err(|error| Refusal::to_known(Reply::author_not_owned(), error.to_string()))?;
+    let authors = authors.map_err(|error| {
+        Refusal::with_visible_reason(Reply::author_not_owned(), error.to_string())
+    })?;
     authors
         .all()
         .try_for_each(|author| owns(account, author, Reply::author_not_owned()))
@@ -134,10 +135,10 @@ fn owns(account: &Account, address: &Mailbox, reply: Reply) -> Verdict {
     let mut senders = account.senders().map(ToString::to_string);
     let mut own: Vec<String> = senders.by_ref().take(SENDERS_NAMED_MAX).collect();
     own.extend(senders.next().map(|_| "...".into()));
-    let why = format!(
+    let reason = format!(
         "{} may not send as {address}, but as {}",
         account.name,
         own.join(", ")
     );
-    Err(Refusal::to_known(reply, why))
+    Err(Refusal::with_visible_reason(reply, reason))
 }

@@ -7,14 +7,14 @@ use crate::{Refusal, Verdict, feedback};
 
 /// What the recipients of one message say of verification, together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Modes {
+pub struct VerificationModes {
     /// Somebody wants the results.
     verifies: bool,
     /// All inbound recipients enforce; `None`: there is none.
     enforces: Option<bool>,
 }
 
-impl Modes {
+impl VerificationModes {
     /// Counts a recipient that was accepted. Its mode is that of the RelayDomain that takes its mail: its domain's own, else the nearest
     /// wildcard.
     ///
@@ -66,12 +66,12 @@ pub enum Disposition<'a> {
 ///
 /// # Errors
 /// 550 5.7.1 (RFC 9989 section 7.2).
-pub fn authentication(modes: Modes, disposition: Disposition<'_>) -> Verdict {
+pub fn authentication(modes: VerificationModes, disposition: Disposition<'_>) -> Verdict {
     let (Disposition::Reject { domain }, true) = (disposition, modes.enforces()) else {
         return Ok(());
     };
     let text = format!(
         "refused by the DMARC policy of {domain}, which is reject: neither SPF nor DKIM passes for that domain"
     );
-    Err(Refusal::of(Reply::dmarc_rejected().with_text(text)))
+    Err(Refusal::from_reply(Reply::dmarc_rejected().with_text(text)))
 }

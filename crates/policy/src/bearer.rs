@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mail::Reply;
 use resource::{Account, Catalog};
-use token::{ServiceAccount, Wanted};
+use token::{Requirements, ServiceAccount};
 
 use crate::{Refusal, Verdict};
 
@@ -23,7 +23,7 @@ pub fn is_token(password: &str) -> bool {
 /// 535 5.7.8.
 pub fn bearer(catalog: &Catalog, username: &str, token: &str, now: u64) -> Verdict<Arc<Account>> {
     let found = account_of(catalog, username, token, now);
-    found.map_err(|why| Refusal::new(Reply::auth_failed(), why))
+    found.map_err(|reason| Refusal::new(Reply::auth_failed(), reason))
 }
 
 fn account_of(
@@ -34,7 +34,7 @@ fn account_of(
 ) -> Result<Arc<Account>, String> {
     let issuer = catalog.token_issuer();
     let issuer = issuer.ok_or("this cluster does not take tokens")?;
-    let wanted = Wanted {
+    let wanted = Requirements {
         issuer: &issuer.issuer,
         audience: AUDIENCE,
         now,
@@ -42,9 +42,9 @@ fn account_of(
     };
     let subject = token::verify(token, &issuer.keys, wanted);
     let subject = subject.map_err(|fault| format!("the token cannot be used: {fault}"))?;
-    let found = ServiceAccount::of_subject(&subject);
+    let found = ServiceAccount::from_subject(&subject);
     let found = found.ok_or("the token is that of no ServiceAccount")?;
-    let account = catalog.account_of(found.namespace, found.name);
+    let account = catalog.account_by_service_account(found.namespace, found.name);
     let account = account.ok_or_else(|| {
         let ServiceAccount { namespace, name } = found;
         format!("no account is for the ServiceAccount {name} of {namespace}")

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::Recent;
+use crate::RecentCache;
 
 /// After the first failure: a person who mistyped does not notice it.
 const DELAY_FIRST: Duration = Duration::from_millis(250);
@@ -26,16 +26,16 @@ const NAME_BYTES_MAX: usize = 64;
 #[derive(Debug)]
 pub struct FailedLogins {
     /// By source and name; without a name: how many names of a source failed.
-    counts: Recent<(Option<IpAddr>, Option<Box<str>>), u32>,
+    counts: RecentCache<(Option<IpAddr>, Option<Box<str>>), u32>,
     /// By source and name: when the delayed answers are due.
-    due: Recent<(Option<IpAddr>, Box<str>), Vec<Instant>>,
+    due: RecentCache<(Option<IpAddr>, Box<str>), Vec<Instant>>,
 }
 
 impl Default for FailedLogins {
     fn default() -> FailedLogins {
         FailedLogins {
-            counts: Recent::new(FORGET_AFTER, ENTRIES_MAX),
-            due: Recent::new(DELAY_MAX, ENTRIES_MAX),
+            counts: RecentCache::new(FORGET_AFTER, ENTRIES_MAX),
+            due: RecentCache::new(DELAY_MAX, ENTRIES_MAX),
         }
     }
 }
@@ -43,16 +43,18 @@ impl Default for FailedLogins {
 impl FailedLogins {
     /// A login failed; gives how long its answer is to wait. `source`: whose failures are one; `None`: it is not known.
     pub fn add(&mut self, username: &str, source: Option<IpAddr>, now: Instant) -> Duration {
-        let name = remembered(username);
-        let failures = self.counts.get_or_new((source, Some(name.clone())), now);
+        let name = username_key(username);
+        let failures = self
+            .counts
+            .get_or_default((source, Some(name.clone())), now);
         *failures = failures.saturating_add(1);
         let failures = *failures;
-        let names = self.counts.get_or_new((source, None), now);
+        let names = self.counts.get_or_default((source, None), now);
         if failures == 1 {
             *names = names.saturating_add(1);
         }
         let wait = delay(failures).max(delay(names.saturating_sub(NAMES_FREE)));
-        let due = self.due.get_or_new((source, name), now);
+        let due = self.due.get_or_default((source, name), now);
         due.retain(|at| *at > now);
         due.push(now + wait);
         wait
@@ -60,12 +62,12 @@ impl FailedLogins {
 
     /// How many sessions of this source wait for the answer to a failed login under this name.
     pub fn waiting(&mut self, username: &str, source: Option<IpAddr>, now: Instant) -> usize {
-        let due = self.due.get((source, remembered(username)), now);
+        let due = self.due.get((source, username_key(username)), now);
         due.map_or(0, |due| due.iter().filter(|at| **at > now).count())
     }
 }
 
-fn remembered(username: &str) -> Box<str> {
+fn username_key(username: &str) -> Box<str> {
     let name = username.to_lowercase();
     name[..name.floor_char_boundary(NAME_BYTES_MAX)].into()
 }
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn who_repeats_a_wrong_password_waits_longer_and_nobody_else_does() {
+    fn delay_grows_per_username_and_source() {
         let (mut failed, now) = (FailedLogins::default(), now());
         let mut tries = || failed.add("ann@shop", source(1), now).as_millis();
         let waits: Vec<u128> = (0..8).map(|_| tries()).collect();
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn who_tries_many_names_waits_for_each() {
+    fn many_usernames_from_one_source_increase_delay() {
         let (mut failed, now) = (FailedLogins::default(), now());
         let mut longest = Duration::ZERO;
         for n in 0..100 {

@@ -17,7 +17,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quota {
     /// Who: `account ann@shop of team-a`, `networks of shop.example of team-a`.
-    pub whose: Arc<str>,
+    pub owner: Arc<str>,
     /// Messages; `None`: any number.
     pub messages: Option<u32>,
     /// Recipients; `None`: any number.
@@ -38,9 +38,9 @@ pub fn quota(
     sender: &ReversePath,
     edges: u32,
 ) -> Verdict<Option<Quota>> {
-    if let Some(account) = account::at_present(catalog, client)? {
+    if let Some(account) = account::current_account(catalog, client)? {
         let quota = Quota {
-            whose: account.name.clone(),
+            owner: account.name.clone(),
             messages: account.messages_per_hour,
             recipients: account.recipients_per_hour,
             edges,
@@ -57,7 +57,7 @@ pub fn quota(
 /// The limits that the networks of a domain share, if there are any.
 pub fn network_quota(principal: &Principal, edges: u32) -> Option<Quota> {
     let quota = Quota {
-        whose: format!("networks of {} of {}", principal.domain, principal.tenant).into(),
+        owner: format!("networks of {} of {}", principal.domain, principal.tenant).into(),
         messages: principal.messages_per_hour,
         recipients: principal.recipients_per_hour,
         edges,
@@ -74,20 +74,20 @@ impl Quota {
 /// What this edge accepted in the last hour. It has an equal share of each limit: a message counts once for every edge.
 #[derive(Debug, Default)]
 pub struct HourlyLimits {
-    sent: HashMap<Arc<str>, Sent>,
+    sent: HashMap<Arc<str>, Usage>,
 }
 
 /// What was sent and has not come back.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct Usage {
     messages: f64,
     recipients: f64,
     at: Instant,
 }
 
-impl Sent {
-    fn nothing(at: Instant) -> Sent {
-        Sent {
+impl Usage {
+    fn zero(at: Instant) -> Usage {
+        Usage {
             messages: 0.0,
             recipients: 0.0,
             at,
@@ -95,13 +95,13 @@ impl Sent {
     }
 
     /// What is left of it at a later time.
-    fn at(self, quota: &Quota, now: Instant) -> Sent {
+    fn at(self, quota: &Quota, now: Instant) -> Usage {
         let hours = now.saturating_duration_since(self.at).as_secs_f64() / HOUR.as_secs_f64();
         let left = |sent: f64, limit: Option<u32>| match limit {
             Some(limit) => (sent - hours * f64::from(limit)).max(0.0),
             None => 0.0,
         };
-        Sent {
+        Usage {
             messages: left(self.messages, quota.messages),
             recipients: left(self.recipients, quota.recipients),
             at: now,
@@ -127,11 +127,11 @@ impl HourlyLimits {
                 1 => String::new(),
                 edges => format!("this node's share (1/{edges}) of "),
             };
-            let why = format!(
+            let reason = format!(
                 "{share}the limit of {limit} {what} an hour is reached for {}; try again later",
-                quota.whose
+                quota.owner
             );
-            Err(Refusal::to_known(Reply::rate_exceeded(), why))
+            Err(Refusal::with_visible_reason(Reply::rate_exceeded(), reason))
         };
         if !fits(sent.messages, 1.0, quota.messages) {
             return refusal(quota.messages, "messages");
@@ -152,28 +152,28 @@ impl HourlyLimits {
         let edges = f64::from(quota.edges);
         sent.messages += edges;
         sent.recipients += recipients as f64 * edges;
-        if !self.sent.contains_key(&quota.whose) {
+        if !self.sent.contains_key(&quota.owner) {
             // Even an overdrawn share is whole again after an hour for each edge.
             let is_recent =
-                |sent: &Sent| now.saturating_duration_since(sent.at) < HOUR * quota.edges;
+                |sent: &Usage| now.saturating_duration_since(sent.at) < HOUR * quota.edges;
             self.sent.retain(|_, sent| is_recent(sent));
         }
-        self.sent.insert(quota.whose.clone(), sent);
+        self.sent.insert(quota.owner.clone(), sent);
         Ok(())
     }
 
     /// A message that was counted was not taken after all.
-    pub fn give_back(&mut self, quota: &Quota, recipients: usize) {
-        if let Some(sent) = self.sent.get_mut(&quota.whose) {
+    pub fn refund(&mut self, quota: &Quota, recipients: usize) {
+        if let Some(sent) = self.sent.get_mut(&quota.owner) {
             let edges = f64::from(quota.edges);
             sent.messages = (sent.messages - edges).max(0.0);
             sent.recipients = (sent.recipients - recipients as f64 * edges).max(0.0);
         }
     }
 
-    fn sent(&self, quota: &Quota, now: Instant) -> Sent {
-        let sent = self.sent.get(&quota.whose).copied();
-        sent.map_or(Sent::nothing(now), |sent| sent.at(quota, now))
+    fn sent(&self, quota: &Quota, now: Instant) -> Usage {
+        let sent = self.sent.get(&quota.owner).copied();
+        sent.map_or(Usage::zero(now), |sent| sent.at(quota, now))
     }
 }
 
@@ -182,9 +182,9 @@ mod tests {
     use super::*;
     use crate::tests::now;
 
-    fn quota(whose: &str) -> Quota {
+    fn quota(owner: &str) -> Quota {
         Quota {
-            whose: whose.into(),
+            owner: owner.into(),
             messages: Some(60),
             recipients: Some(100),
             edges: 1,
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_named_when_it_is_reached_and_comes_back_evenly() {
+    fn exceeded_limit_is_named_and_refills_evenly() {
         let (mut limits, start) = (HourlyLimits::default(), now());
         let (ann, bob) = (quota("account ann"), quota("account bob"));
         for _ in 0..60 {
@@ -226,19 +226,19 @@ mod tests {
     }
 
     #[test]
-    fn recipients_count_too_and_what_was_not_taken_comes_back() {
+    fn recipients_are_limited_and_refunded() {
         let (mut limits, now) = (HourlyLimits::default(), now());
         let ann = quota("account ann");
         assert!(limits.check(&ann, 101, now).is_err());
         assert_eq!(limits.take(&ann, 99, now), Ok(()));
         let refusal = limits.take(&ann, 2, now).unwrap_err();
-        assert!(refusal.why.contains("100 recipients"), "{refusal:?}");
-        limits.give_back(&ann, 99);
+        assert!(refusal.reason.contains("100 recipients"), "{refusal:?}");
+        limits.refund(&ann, 99);
         assert_eq!(limits.take(&ann, 100, now), Ok(()));
     }
 
     #[test]
-    fn who_sends_nothing_for_an_hour_is_forgotten() {
+    fn idle_entries_are_evicted_after_an_hour() {
         let (mut limits, now) = (HourlyLimits::default(), now());
         for n in 0..10 {
             let _ = limits.take(&quota(&n.to_string()), 1, now);

@@ -5,9 +5,9 @@
 //! | connect | [`connect`] | may the client talk to us, and may it relay without a login? |
 //! | AUTH | [`offer`], [`bearer()`], [`login`] | may clients log in here; whose token is it; may this account, now that it is known? |
 //! | MAIL | [`sender`] | may it send as this address? |
-//! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`exists`] | is mail to this address taken, and who answers for it? |
+//! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`recipient_exists`] | is mail to this address taken, and who answers for it? |
 //! | end of content | [`content`], [`authentication()`], [`priority`] | may it write in the name of these authors; is it refused for failing DMARC; may its message go before others? |
-//! | between tenants | [`is_stranger_to`], [`proves_authors`], [`null_sender`] | whose client is it, and whose is mail without a sender? |
+//! | between tenants | [`is_external_to`], [`proves_authors`], [`null_sender`] | whose client is it, and whose is mail without a sender? |
 //!
 //! All of them have one shape: `fn(&Catalog, &Client, what came) -> Verdict<T>`, and leave out what they do not need. [`Client`] is all
 //! that is known of a session. A verdict is one of four: accept (`Ok`), with an [`Admission`] for each recipient; hold, which is an admission that says why; defer and refuse, which
@@ -39,15 +39,15 @@ mod verdict;
 #[cfg(test)]
 mod tests;
 
-pub use account::{Offer, login, offer};
-pub use authentication::{Disposition, Modes, authentication};
+pub use account::{LoginOffer, login, offer};
+pub use authentication::{Disposition, VerificationModes, authentication};
 pub use bearer::{bearer, is_token};
 pub use failed_logins::FailedLogins;
 pub use feedback::feedback;
 pub use hourly::{HourlyLimits, Quota, network_quota, quota};
-pub use recent::Recent;
-pub use relay::{Recipient, exists, may_relay, recipient, routing};
-pub use tenants::{is_stranger_to, null_sender, proves_authors, readmit};
+pub use recent::RecentCache;
+pub use relay::{Recipient, may_relay, recipient, recipient_exists, routing};
+pub use tenants::{is_external_to, null_sender, proves_authors, readmit};
 pub use verdict::{Admission, Refusal, Verdict};
 
 /// What is known of who is at the other end of a session.
@@ -70,7 +70,7 @@ pub struct Client {
 /// 421 4.3.2 while there is no configuration.
 pub fn connect(catalog: Option<&Catalog>, client: &Client) -> Verdict<bool> {
     let Some(catalog) = catalog else {
-        return Err(Refusal::of(Reply::no_configuration()));
+        return Err(Refusal::from_reply(Reply::no_configuration()));
     };
     // Old devices must get as far as the login.
     let logs_in = client.listener.submission && offer(catalog, client).is_some();
@@ -103,14 +103,14 @@ pub fn content(
     account::owns_authors(catalog, client, authors)
 }
 
-/// The priority of a message for which MAIL `asked` with MT-PRIORITY; `admissions`: one a recipient.
+/// The priority of a message for which MAIL `requested` with MT-PRIORITY; `admissions`: one a recipient.
 ///
 /// Anybody may let other mail go first. More than 0 is for submitters (RFC 6710 section 4.1), and only among their own tenant's mail. A
 /// message has one priority, so a single recipient without a principal lowers it for all.
-pub fn priority(asked: i8, admissions: &[Admission]) -> i8 {
+pub fn priority(requested: i8, admissions: &[Admission]) -> i8 {
     let is_own = |admission: &Admission| admission.principal.is_some();
-    match asked <= 0 || admissions.iter().all(is_own) {
-        true => asked,
+    match requested <= 0 || admissions.iter().all(is_own) {
+        true => requested,
         false => 0,
     }
 }

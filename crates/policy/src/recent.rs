@@ -6,31 +6,31 @@ use std::time::{Duration, Instant};
 
 /// Values by key, each kept for a time after its last use. Where there are too many, those that were not used for longest go first.
 #[derive(Debug)]
-pub struct Recent<K, V> {
+pub struct RecentCache<K, V> {
     /// Used since the last turn.
     young: HashMap<K, V>,
     /// Used between the last turn and the one before.
     old: HashMap<K, V>,
-    turned: Option<Instant>,
-    keep: Duration,
+    rotated_at: Option<Instant>,
+    ttl: Duration,
     entries_max: usize,
 }
 
-impl<K: Hash + Eq, V: Default> Recent<K, V> {
-    /// Keeps a value that nobody uses for `keep` at least, and twice that at most; fewer than `entries_max` values at once.
-    pub fn new(keep: Duration, entries_max: usize) -> Recent<K, V> {
-        Recent {
+impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
+    /// Keeps a value that nobody uses for `ttl` at least, and twice that at most; fewer than `entries_max` values at once.
+    pub fn new(ttl: Duration, entries_max: usize) -> RecentCache<K, V> {
+        RecentCache {
             young: HashMap::new(),
             old: HashMap::new(),
-            turned: None,
-            keep,
+            rotated_at: None,
+            ttl,
             entries_max,
         }
     }
 
     /// The value of a key if it is kept, which is a use of it.
     pub fn get(&mut self, key: K, now: Instant) -> Option<&mut V> {
-        self.turn(now);
+        self.rotate(now);
         if let Some(value) = self.old.remove(&key) {
             return Some(self.young.entry(key).or_insert(value));
         }
@@ -38,21 +38,21 @@ impl<K: Hash + Eq, V: Default> Recent<K, V> {
     }
 
     /// The same, which begins with its default.
-    pub fn get_or_new(&mut self, key: K, now: Instant) -> &mut V {
-        self.turn(now);
+    pub fn get_or_default(&mut self, key: K, now: Instant) -> &mut V {
+        self.rotate(now);
         let former = self.old.remove(&key);
         let value = self.young.entry(key);
         value.or_insert_with(|| former.unwrap_or_default())
     }
 
-    fn turn(&mut self, now: Instant) {
-        let since = now.saturating_duration_since(*self.turned.get_or_insert(now));
-        if since >= self.keep || self.young.len() >= self.entries_max / 2 {
+    fn rotate(&mut self, now: Instant) {
+        let since = now.saturating_duration_since(*self.rotated_at.get_or_insert(now));
+        if since >= self.ttl || self.young.len() >= self.entries_max / 2 {
             self.old = std::mem::take(&mut self.young);
-            self.turned = Some(now);
+            self.rotated_at = Some(now);
         }
         // Nothing happened for so long that what was young is too old.
-        if since >= 2 * self.keep {
+        if since >= 2 * self.ttl {
             self.old.clear();
         }
     }
@@ -64,12 +64,12 @@ mod tests {
     use crate::tests::now;
 
     #[test]
-    fn what_is_used_stays_and_the_rest_goes() {
+    fn unused_entries_expire() {
         let minute = Duration::from_secs(60);
-        let mut recent: Recent<&str, u32> = Recent::new(minute, 100);
+        let mut recent: RecentCache<&str, u32> = RecentCache::new(minute, 100);
         let start = now();
-        *recent.get_or_new("used", start) = 1;
-        *recent.get_or_new("left", start) = 2;
+        *recent.get_or_default("used", start) = 1;
+        *recent.get_or_default("left", start) = 2;
         assert_eq!(recent.get("left", start + minute / 2), Some(&mut 2));
         for n in 1..5 {
             assert_eq!(recent.get("used", start + n * minute), Some(&mut 1));
@@ -81,9 +81,9 @@ mod tests {
     #[test]
     fn a_flood_of_keys_takes_no_more_memory() {
         let now = now();
-        let mut recent: Recent<u32, u32> = Recent::new(Duration::from_secs(60), 100);
+        let mut recent: RecentCache<u32, u32> = RecentCache::new(Duration::from_secs(60), 100);
         for key in 0..10_000 {
-            *recent.get_or_new(key, now) = key;
+            *recent.get_or_default(key, now) = key;
             assert!(recent.young.len() + recent.old.len() <= 100);
         }
         assert_eq!(recent.get(9_999, now), Some(&mut 9_999));

@@ -83,7 +83,7 @@ fn owner<'a>(
     client: &Client,
     sender: Option<&str>,
 ) -> Verdict<Option<Owner<'a>>> {
-    if let Some(account) = account::at_present(catalog, client)? {
+    if let Some(account) = account::current_account(catalog, client)? {
         return Ok(Some(Owner {
             tenant: &account.tenant,
             class: &account.class,
@@ -111,7 +111,7 @@ pub fn may_relay(catalog: &Catalog, client: &Client, sender: Option<&str>) -> bo
 /// 550 5.7.1.
 pub fn routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
     if admission.principal.is_none() && recipient.local().contains(['%', '!', '@']) {
-        return Err(Refusal::of(Reply::routed_recipient()));
+        return Err(Refusal::from_reply(Reply::routed_recipient()));
     }
     Ok(())
 }
@@ -120,23 +120,23 @@ pub fn routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
 ///
 /// # Errors
 /// 550 5.1.1.
-pub fn exists(catalog: &Catalog, recipient: &Mailbox) -> Verdict<Option<Arc<[Target]>>> {
+pub fn recipient_exists(catalog: &Catalog, recipient: &Mailbox) -> Verdict<Option<Arc<[Target]>>> {
     let Some(inbound) = catalog.inbound(recipient.destination().as_str()) else {
         return Ok(None);
     };
-    if !inbound.recipients.take(recipient) {
-        let why = "it is not in `inbound.recipients` of its RelayDomain";
-        return Err(Refusal::new(Reply::unknown_recipient(), why));
+    if !inbound.recipients.accepts(recipient) {
+        let reason = "it is not in `inbound.recipients` of its RelayDomain";
+        return Err(Refusal::new(Reply::unknown_recipient(), reason));
     }
     // RFC 5321 section 4.5.1.
     let is_postmaster = recipient.local().eq_ignore_ascii_case("postmaster");
-    let asks = inbound.recipients == Recipients::CallForward && !is_postmaster;
-    Ok(asks.then(|| inbound.targets.clone()))
+    let uses_call_forward = inbound.recipients == Recipients::CallForward && !is_postmaster;
+    Ok(uses_call_forward.then(|| inbound.targets.clone()))
 }
 
 /// Neither is the recipient's domain ours, nor may the client send from the sender's.
 fn denied(catalog: &Catalog, client: &Client, sender: Option<&str>) -> Refusal {
-    let why = match (client.address, sender) {
+    let reason = match (client.address, sender) {
         (None, _) => {
             "the client's own address is not known, so no network of a RelayDomain counts".into()
         }
@@ -147,7 +147,7 @@ fn denied(catalog: &Catalog, client: &Client, sender: Option<&str>) -> Refusal {
     };
     let own = client.address;
     Refusal {
-        known: own.is_some_and(|own| catalog.has_principal(own)),
-        ..Refusal::new(Reply::relay_denied(), why)
+        reveal_reason: own.is_some_and(|own| catalog.has_principal(own)),
+        ..Refusal::new(Reply::relay_denied(), reason)
     }
 }

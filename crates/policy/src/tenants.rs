@@ -10,7 +10,7 @@ use crate::{Admission, Client};
 
 /// Whether a client that sends from the domain `sender` is a stranger to a tenant, even if another
 /// tenant lets it relay.
-pub fn is_stranger_to(
+pub fn is_external_to(
     catalog: &Catalog,
     client: &Client,
     sender: Option<&str>,
@@ -47,7 +47,7 @@ pub fn proves_authors(catalog: &Catalog, client: &Client, authors: &Authors) -> 
             }
             (None, None) => false,
         };
-        is_permitted && catalog.sender_of(domain) != Some(EVERY_DOMAIN)
+        is_permitted && catalog.outbound_declaration(domain) != Some(EVERY_DOMAIN)
     })
 }
 
@@ -75,7 +75,7 @@ fn nearest_sender<'a>(
     domain: &str,
 ) -> Option<&'a Principal> {
     std::iter::successors(Some(domain), |domain| Some(domain.split_once('.')?.1))
-        .filter(|domain| catalog.sender_of(domain) != Some(EVERY_DOMAIN))
+        .filter(|domain| catalog.outbound_declaration(domain) != Some(EVERY_DOMAIN))
         .find_map(|domain| catalog.outbound_for(address, Some(domain)))
 }
 

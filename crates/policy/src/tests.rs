@@ -33,7 +33,7 @@ spec: {domain: bank.example, inbound: {}}
 
 /// An account of the first tenant; `more` ends its spec.
 fn with_account(password: &str, more: &str) -> Catalog {
-    let verifier = Verifier::of_password(password, [1; sasl::SALT_OCTETS]);
+    let verifier = Verifier::from_password(password, [1; sasl::SALT_BYTES]);
     let text = format!(
         "{DECLARED}---
 apiVersion: postroad.dev/v1alpha1
@@ -65,7 +65,7 @@ fn listener(auth: AuthUse) -> Arc<ListenerSettings> {
         submission: true,
         tls: TlsMode::Optional,
         auth,
-        clear_networks: vec!["192.168.0.0/16".parse().unwrap()],
+        cleartext_login_networks: vec!["192.168.0.0/16".parse().unwrap()],
     })
 }
 
@@ -91,7 +91,7 @@ fn path(text: &str) -> ReversePath {
     ReversePath::parse(text, false).unwrap()
 }
 
-fn said<T: std::fmt::Debug>(verdict: Verdict<T>) -> String {
+fn reply_text<T: std::fmt::Debug>(verdict: Verdict<T>) -> String {
     verdict.map_or_else(|refusal| refusal.reply().to_string(), |_| "yes".into())
 }
 

@@ -40,44 +40,44 @@ pub struct Refusal {
     /// Codes and text for anybody.
     pub reply: Reply,
     /// The reason, for the log and for clients that we know.
-    pub why: String,
+    pub reason: String,
     /// The client has logged in or is in a declared network, so it may hear the reason.
-    pub known: bool,
+    pub reveal_reason: bool,
 }
 
 impl Refusal {
     /// For anybody the reply alone.
-    pub fn new(reply: Reply, why: impl Into<String>) -> Refusal {
+    pub fn new(reply: Reply, reason: impl Into<String>) -> Refusal {
         Refusal {
             reply,
-            why: why.into(),
-            known: false,
+            reason: reason.into(),
+            reveal_reason: false,
         }
     }
 
     /// The reply says it all.
-    pub fn of(reply: Reply) -> Refusal {
-        let why = reply.text.clone();
-        Refusal::new(reply, why)
+    pub fn from_reply(reply: Reply) -> Refusal {
+        let reason = reply.text.clone();
+        Refusal::new(reply, reason)
     }
 
     /// For a client that may hear the reason.
-    pub fn to_known(reply: Reply, why: impl Into<String>) -> Refusal {
+    pub fn with_visible_reason(reply: Reply, reason: impl Into<String>) -> Refusal {
         Refusal {
-            known: true,
-            ..Refusal::new(reply, why)
+            reveal_reason: true,
+            ..Refusal::new(reply, reason)
         }
     }
 
     /// The message has as many recipients, or as many octets of addresses, as one can have.
-    pub fn too_many() -> Refusal {
-        Refusal::of(Reply::too_many_recipients())
+    pub fn too_many_recipients() -> Refusal {
+        Refusal::from_reply(Reply::too_many_recipients())
     }
 
     /// What the client hears: why, where it may know.
     pub fn reply(&self) -> Reply {
-        match self.known {
-            true => self.reply.clone().with_text(self.why.clone()),
+        match self.reveal_reason {
+            true => self.reply.clone().with_text(self.reason.clone()),
             false => self.reply.clone(),
         }
     }

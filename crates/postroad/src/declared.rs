@@ -13,27 +13,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proto::QueueClient;
-use proto::client::{ConfigNews, ConfigStream};
+use proto::client::{ConfigStream, ConfigUpdate};
 use proto::v1::RejectedDocument;
-use resource::document::is_of_queue;
+use resource::document::is_queue_internal;
 use resource::{Catalog, DocumentKey, Documents};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
-use crate::resource_dir::Followed as Files;
+use crate::resource_dir::WatchedDir as Files;
 use crate::resource_dir::socket;
 use crate::secret_files::SECRETS;
 use crate::threads;
 use credentials::SealedCredentials;
-use keys::Keys;
+use keys::SealedDkimKeys;
 use sinks::SealedSinks;
 
 pub use directory::report as report_files;
 pub use keys::read_sealing_keys;
 
 /// What is declared, as it changes; `None`: nothing has come yet.
-pub type Declared = watch::Receiver<Option<Arc<Catalog>>>;
+pub type CatalogReceiver = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// The DKIM keys, as they change.
 pub type SigningKeys = watch::Receiver<Arc<delivery::SigningKeys>>;
@@ -42,12 +42,12 @@ pub type SigningKeys = watch::Receiver<Arc<delivery::SigningKeys>>;
 pub type Credentials = watch::Receiver<Arc<delivery::Credentials>>;
 
 /// Keys that do not open are tried again so often: the sealing key may come later than what it sealed.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const UNSEAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a node follows.
-pub struct Followed {
+pub struct ConfigReceivers {
     /// What its catalog says.
-    pub declared: Declared,
+    pub declared: CatalogReceiver,
     /// What delivery nodes sign with.
     pub keys: SigningKeys,
     /// What they log in with.
@@ -66,7 +66,7 @@ pub async fn follow(
     seal: Option<PathBuf>,
     role: proto::Role,
     stop: &CancellationToken,
-) -> Result<Followed, Failure> {
+) -> Result<ConfigReceivers, Failure> {
     let Some(dir) = files else {
         let pool = match pool {
             Some(dir) => Some(watch_files(dir, stop).await?),
@@ -75,18 +75,18 @@ pub async fn follow(
         return Ok(follow_queue(queue, pool, seal, role, stop));
     };
     let files = watch_files(dir, stop).await?;
-    Ok(of_files(dir, files, queue, role, stop).await)
+    Ok(follow_files(dir, files, queue, role, stop).await)
 }
 
 /// What a directory declares, with the keys beside it for a delivery node. The queue is told, so that who declares something there
 /// hears that it does not count here.
-pub async fn of_files(
+pub async fn follow_files(
     dir: &Path,
     files: Files,
     queue: &QueueClient,
     role: proto::Role,
     stop: &CancellationToken,
-) -> Followed {
+) -> ConfigReceivers {
     let report = report_files(files.clone(), queue.clone(), role);
     tokio::spawn(stop.clone().run_until_cancelled_owned(report));
     // `postroad account` waits for the nodes at which applications log in.
@@ -102,7 +102,7 @@ pub async fn of_files(
         }
         _ => watch::channel(Arc::default()).1,
     };
-    Followed {
+    ConfigReceivers {
         declared,
         keys,
         credentials,
@@ -123,69 +123,69 @@ pub fn follow_queue(
     seal: Option<PathBuf>,
     role: proto::Role,
     stop: &CancellationToken,
-) -> Followed {
-    let (tell, declared) = watch::channel(None);
-    let (tell_keys, keys) = watch::channel(Arc::default());
-    let (tell_credentials, credentials) = watch::channel(Arc::default());
+) -> ConfigReceivers {
+    let (catalog_tx, declared) = watch::channel(None);
+    let (keys_tx, keys) = watch::channel(Arc::default());
+    let (credentials_tx, credentials) = watch::channel(Arc::default());
     let opens = role == proto::Role::Delivery;
-    let follower = Follower {
+    let follower = ConfigWatcher {
         queue: queue.clone(),
         stream: queue.config().watch(),
         role,
-        taken: Taken::default(),
+        received: ReceivedConfig::default(),
         pool,
-        keys: opens.then(|| Keys::new(seal.clone())),
+        keys: opens.then(|| SealedDkimKeys::new(seal.clone())),
         sinks: opens.then(|| SealedSinks::new(seal.clone())),
         credentials: opens.then(|| SealedCredentials::new(seal)),
-        tell,
-        tell_keys,
-        tell_credentials,
+        catalog_tx,
+        keys_tx,
+        credentials_tx,
     };
     tokio::spawn(stop.clone().run_until_cancelled_owned(follower.run()));
-    Followed {
+    ConfigReceivers {
         declared,
         keys,
         credentials,
     }
 }
 
-struct Follower {
+struct ConfigWatcher {
     queue: QueueClient,
     stream: ConfigStream,
     role: proto::Role,
-    taken: Taken,
+    received: ReceivedConfig,
     pool: Option<Files>,
-    keys: Option<Keys>,
+    keys: Option<SealedDkimKeys>,
     sinks: Option<SealedSinks>,
     credentials: Option<SealedCredentials>,
-    tell: watch::Sender<Option<Arc<Catalog>>>,
-    tell_keys: watch::Sender<Arc<delivery::SigningKeys>>,
-    tell_credentials: watch::Sender<Arc<delivery::Credentials>>,
+    catalog_tx: watch::Sender<Option<Arc<Catalog>>>,
+    keys_tx: watch::Sender<Arc<delivery::SigningKeys>>,
+    credentials_tx: watch::Sender<Arc<delivery::Credentials>>,
 }
 
-impl Follower {
+impl ConfigWatcher {
     async fn run(mut self) {
         loop {
-            let again = self.keys.as_ref().is_some_and(Keys::waits)
-                || self.sinks.as_ref().is_some_and(SealedSinks::waits)
-                || (self.credentials.as_ref()).is_some_and(SealedCredentials::waits);
+            let again = self.keys.as_ref().is_some_and(SealedDkimKeys::needs_retry)
+                || self.sinks.as_ref().is_some_and(SealedSinks::needs_retry)
+                || (self.credentials.as_ref()).is_some_and(SealedCredentials::needs_retry);
             tokio::select! {
                 news = self.stream.next() => {
-                    let is_news = says_something(&news);
+                    let is_news = changes_declared_config(&news);
                     if is_news {
-                        threads::long(|| self.taken.take(news));
+                        threads::run_blocking(|| self.received.apply_update(news));
                     } else {
-                        self.taken.take(news);
-                        let said = self.taken.said.clone();
+                        self.received.apply_update(news);
+                        let said = self.received.logged_rejections.clone();
                         self.acknowledge(said).await;
                         continue;
                     }
                 }
-                () = changed(&mut self.pool), if self.taken.whole => {}
-                () = tokio::time::sleep(LOOK_AGAIN), if again => {}
+                () = changed(&mut self.pool), if self.received.is_complete => {}
+                () = tokio::time::sleep(UNSEAL_RETRY_INTERVAL), if again => {}
             }
-            let rejected = threads::long(|| self.publish());
-            self.say(&rejected);
+            let rejected = threads::run_blocking(|| self.publish());
+            self.report_status(&rejected);
             self.acknowledge(rejected).await;
         }
     }
@@ -196,19 +196,20 @@ impl Follower {
             pool.status.mark_unchanged();
             pool.declared.borrow().clone()
         });
-        let mut catalog = self.taken.documents.catalog(&base.unwrap_or_default());
-        let mut rejected = self.taken.rejected();
+        let mut catalog = self.received.documents.catalog(&base.unwrap_or_default());
+        let mut rejected = self.received.rejected();
         if let Some(sinks) = &mut self.sinks {
             let view = self.queue.view();
-            rejected.extend(sinks.open(&self.taken.documents, view.cluster_id(), &mut catalog));
+            rejected.extend(sinks.open(&self.received.documents, view.cluster_id(), &mut catalog));
         }
         let catalog = Arc::new(catalog);
         if let Some(keys) = &mut self.keys {
             let view = self.queue.view();
-            let (signing, faults) = keys.open(&self.taken.documents, &catalog, view.cluster_id());
+            let (signing, faults) =
+                keys.open(&self.received.documents, &catalog, view.cluster_id());
             rejected.extend(faults);
             // Keys first: mail of a new domain must not go unsigned for want of a moment.
-            self.tell_keys.send_replace(Arc::new(signing));
+            self.keys_tx.send_replace(Arc::new(signing));
         }
         if let Some(sealed) = &mut self.credentials {
             let view = self.queue.view();
@@ -218,13 +219,13 @@ impl Follower {
                 .as_ref()
                 .map(|pool| pool.credentials.borrow().clone());
             let own = own.as_deref().cloned().unwrap_or_default();
-            let documents = &self.taken.documents;
+            let documents = &self.received.documents;
             let (credentials, faults) = sealed.open(documents, view.cluster_id(), own);
             rejected.extend(faults);
             // The same: a smart host would refuse who does not log in.
-            self.tell_credentials.send_replace(Arc::new(credentials));
+            self.credentials_tx.send_replace(Arc::new(credentials));
         }
-        self.tell.send_replace(Some(catalog));
+        self.catalog_tx.send_replace(Some(catalog));
         rejected
     }
 
@@ -237,16 +238,18 @@ impl Follower {
             .iter()
             .flat_map(|pool| directory::rejections(pool, self.role));
         let rejected = of_pool.chain(rejected).collect();
-        self.stream.acknowledge(self.taken.revision, rejected).await;
+        self.stream
+            .acknowledge(self.received.revision, rejected)
+            .await;
     }
 
-    fn say(&mut self, rejected: &BTreeMap<String, String>) {
+    fn report_status(&mut self, rejected: &BTreeMap<String, String>) {
         let role = self.role.as_str();
-        let revision = self.taken.revision;
+        let revision = self.received.revision;
         metrics::gauge!("postroad_config_revision", "role" => role).set(revision as f64);
         metrics::gauge!("postroad_config_rejected", "role" => role).set(rejected.len() as f64);
         for (key, text) in rejected {
-            if self.taken.said.get(key) != Some(text) {
+            if self.received.logged_rejections.get(key) != Some(text) {
                 tracing::error!(
                     role,
                     document = key,
@@ -255,16 +258,16 @@ impl Follower {
                 );
             }
         }
-        self.taken.said.clone_from(rejected);
+        self.received.logged_rejections.clone_from(rejected);
         tracing::debug!(role, revision, "the configuration is in effect");
     }
 }
 
 /// What queue nodes write for themselves changes often, and nothing that is declared.
-fn says_something(news: &ConfigNews) -> bool {
+fn changes_declared_config(news: &ConfigUpdate) -> bool {
     let upserts = news.upserts.iter().map(|document| &document.key);
     let mut all = upserts.chain(&news.deletes);
-    news.whole || all.any(|key| !is_of_queue(key))
+    news.is_snapshot || all.any(|key| !is_queue_internal(key))
 }
 
 /// Until a pool's resources change; without any, or when nobody tells any more: for ever.
@@ -279,30 +282,30 @@ async fn changed(pool: &mut Option<Files>) {
 
 /// The documents that came, those that cannot be used too: what is wrong with them may go away with another document.
 #[derive(Default)]
-struct Taken {
+struct ReceivedConfig {
     documents: Documents,
     /// Bodies and faults of those that were refused.
     refused: BTreeMap<DocumentKey, (Bytes, String)>,
     /// Of kinds that this program does not know.
     unknown: BTreeMap<String, String>,
     /// All of some revision came.
-    whole: bool,
+    is_complete: bool,
     revision: u64,
     /// What was logged.
-    said: BTreeMap<String, String>,
+    logged_rejections: BTreeMap<String, String>,
 }
 
-impl Taken {
-    fn take(&mut self, news: ConfigNews) {
-        (self.whole, self.revision) = (true, news.revision);
+impl ReceivedConfig {
+    fn apply_update(&mut self, news: ConfigUpdate) {
+        (self.is_complete, self.revision) = (true, news.revision);
         let mut upserts: BTreeMap<DocumentKey, Bytes> = BTreeMap::new();
         let mut deletes: BTreeSet<DocumentKey> = BTreeSet::new();
-        if news.whole {
+        if news.is_snapshot {
             self.unknown.clear();
             self.refused.clear();
         }
         let declared = news.upserts.into_iter();
-        for document in declared.filter(|document| !is_of_queue(&document.key)) {
+        for document in declared.filter(|document| !is_queue_internal(&document.key)) {
             match document.key.parse::<DocumentKey>() {
                 // A body out of a frame would keep all of the frame.
                 Ok(key) => drop(upserts.insert(key, Bytes::copy_from_slice(&document.body))),
@@ -313,10 +316,10 @@ impl Taken {
             self.unknown.remove(&key);
             deletes.extend(key.parse::<DocumentKey>());
         }
-        if news.whole {
+        if news.is_snapshot {
             let gone = self
                 .documents
-                .known()
+                .document_keys()
                 .filter(|key| !upserts.contains_key(key));
             deletes.extend(gone.cloned());
         }
@@ -326,7 +329,7 @@ impl Taken {
             }
         }
         let bodies = upserts.clone();
-        for (key, fault) in self.documents.take(upserts, deletes) {
+        for (key, fault) in self.documents.apply_changes(upserts, deletes) {
             if let Some(body) = bodies.get(&key) {
                 self.refused.insert(key, (body.clone(), fault));
             }
@@ -364,16 +367,16 @@ mod tests {
         whole: bool,
         upserts: Vec<ConfigDocument>,
         deletes: &[&str],
-    ) -> ConfigNews {
-        ConfigNews {
-            whole,
+    ) -> ConfigUpdate {
+        ConfigUpdate {
+            is_snapshot: whole,
             upserts,
             deletes: deletes.iter().map(|key| (*key).to_owned()).collect(),
             revision,
         }
     }
 
-    fn inbound(taken: &Taken) -> Vec<bool> {
+    fn inbound(taken: &ReceivedConfig) -> Vec<bool> {
         let catalog = taken.documents.catalog(&Catalog::default());
         let domains = ["one.example", "two.example"];
         domains
@@ -383,18 +386,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_among_all_is_gone() {
-        let mut taken = Taken::default();
-        taken.take(news(
+    fn full_update_removes_missing_documents() {
+        let mut taken = ReceivedConfig::default();
+        taken.apply_update(news(
             1,
             true,
             vec![domain("a", "one.example"), domain("b", "two.example")],
             &[],
         ));
         assert_eq!(inbound(&taken), [true, true]);
-        taken.take(news(2, true, vec![domain("b", "two.example")], &[]));
+        taken.apply_update(news(2, true, vec![domain("b", "two.example")], &[]));
         assert_eq!(inbound(&taken), [false, true]);
-        taken.take(news(
+        taken.apply_update(news(
             3,
             false,
             vec![domain("a", "one.example")],
@@ -405,21 +408,21 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_said_and_the_former_stays() {
-        let mut taken = Taken::default();
-        taken.take(news(1, true, vec![domain("a", "one.example")], &[]));
+    fn invalid_document_is_reported_and_previous_version_kept() {
+        let mut taken = ReceivedConfig::default();
+        taken.apply_update(news(1, true, vec![domain("a", "one.example")], &[]));
         let mut bad = domain("a", "one.example");
         bad.body = Bytes::from_static(b"\xff");
         let unknown = ConfigDocument {
             key: "Wonder/default/x".into(),
             ..Default::default()
         };
-        taken.take(news(2, false, vec![bad, unknown], &[]));
+        taken.apply_update(news(2, false, vec![bad, unknown], &[]));
         assert_eq!(inbound(&taken), [true, false]);
         let rejected = taken.rejected();
         let keys: Vec<&String> = rejected.keys().collect();
         assert_eq!(keys, ["RelayDomain/default/a", "Wonder/default/x"]);
-        taken.take(news(
+        taken.apply_update(news(
             3,
             false,
             vec![domain("a", "one.example")],
@@ -429,12 +432,12 @@ mod tests {
     }
 
     #[test]
-    fn a_document_that_another_one_kept_out_comes_in_when_that_goes() {
-        let mut taken = Taken::default();
-        taken.take(news(1, true, vec![domain("a", "one.example")], &[]));
-        taken.take(news(2, false, vec![domain("b", "one.example")], &[]));
+    fn rejected_document_applies_once_conflict_is_removed() {
+        let mut taken = ReceivedConfig::default();
+        taken.apply_update(news(1, true, vec![domain("a", "one.example")], &[]));
+        taken.apply_update(news(2, false, vec![domain("b", "one.example")], &[]));
         assert!(taken.rejected().contains_key("RelayDomain/default/b"));
-        taken.take(news(3, false, vec![], &["RelayDomain/default/a"]));
+        taken.apply_update(news(3, false, vec![], &["RelayDomain/default/a"]));
         assert_eq!(
             (inbound(&taken), taken.rejected().len()),
             (vec![true, false], 0)

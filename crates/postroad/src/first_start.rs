@@ -38,7 +38,7 @@ const SHARDS: u32 = 4;
 /// finds them free again.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// Draws before it is said that there is no free port.
-const PORT_DRAWS: usize = 200;
+const PORT_ATTEMPTS_MAX: usize = 200;
 
 /// What was decided at the first start.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
@@ -76,14 +76,14 @@ impl Node {
 
 /// The data directory, ours while this lives.
 #[derive(Debug)]
-pub struct Opened {
+pub struct DataDir {
     /// What it holds.
     pub installation: Installation,
     dir: PathBuf,
     _lock: File,
 }
 
-impl Opened {
+impl DataDir {
     /// Directory of a replica.
     pub fn queue_dir(&self, node: u32) -> PathBuf {
         self.dir.join(format!("queue-{node}"))
@@ -110,9 +110,13 @@ impl Opened {
     }
 
     /// Renews certificates from now on. Call it inside of a runtime.
-    pub fn follow(&self) {
-        let (dir, every) = (self.dir.clone(), certificates::LOOK_EVERY);
-        tokio::spawn(certificates::follow(dir, self.installation.clone(), every));
+    pub fn spawn_certificate_renewal(&self) {
+        let (dir, every) = (self.dir.clone(), certificates::RENEWAL_CHECK_INTERVAL);
+        tokio::spawn(certificates::renew_periodically(
+            dir,
+            self.installation.clone(),
+            every,
+        ));
     }
 }
 
@@ -137,7 +141,7 @@ pub fn read(data: &Path) -> Result<Option<Installation>, Failure> {
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(cannot("read", &path, error)),
+        Err(error) => return Err(io_failure("read", &path, error)),
     };
     let found = serde_json::from_str(&text).map_err(|error| {
         Failure::Failed(format!(
@@ -149,19 +153,19 @@ pub fn read(data: &Path) -> Result<Option<Installation>, Failure> {
 }
 
 /// Opens the data directory, and makes what is missing. `replicas`: as asked for, if it was.
-pub fn open(data: &Path, replicas: Option<u32>) -> Result<Opened, Failure> {
+pub fn open(data: &Path, replicas: Option<u32>) -> Result<DataDir, Failure> {
     private::directory(data, &private::UP)?;
     let lock = lock(data)?;
     dev::refuse_marked(data)?;
     open_locked(data, replicas, lock)
 }
 
-fn open_locked(data: &Path, replicas: Option<u32>, lock: File) -> Result<Opened, Failure> {
+fn open_locked(data: &Path, replicas: Option<u32>, lock: File) -> Result<DataDir, Failure> {
     let installation = match read(data)? {
-        Some(found) => keep(data, found, replicas)?,
-        None => make(data, replicas.unwrap_or(1))?,
+        Some(found) => reuse_installation(data, found, replicas)?,
+        None => create_installation(data, replicas.unwrap_or(1))?,
     };
-    let opened = Opened {
+    let opened = DataDir {
         installation,
         dir: data.into(),
         _lock: lock,
@@ -178,7 +182,7 @@ fn lock(data: &Path) -> Result<File, Failure> {
         .truncate(false)
         .write(true)
         .open(&path)
-        .map_err(|e| cannot("open", &path, e))?;
+        .map_err(|e| io_failure("open", &path, e))?;
     running::lock(&file).map_err(|_| {
         Failure::Failed(format!(
             "{} is in use by another `postroad up` or `postroad dev`; stop that one, or give another --data",
@@ -189,14 +193,14 @@ fn lock(data: &Path) -> Result<File, Failure> {
 }
 
 /// A later start: the replicas are what they were; ports that someone else has by now are drawn anew.
-fn keep(
+fn reuse_installation(
     data: &Path,
     mut found: Installation,
     replicas: Option<u32>,
 ) -> Result<Installation, Failure> {
     let before = found.nodes.len();
-    if let Some(asked) = replicas
-        && asked as usize != before
+    if let Some(requested) = replicas
+        && requested as usize != before
     {
         return Err(Failure::usage(format!(
             "{} was made with --replicas {before}; give that, or another --data",
@@ -226,7 +230,7 @@ fn keep(
 }
 
 /// The first start.
-fn make(data: &Path, replicas: u32) -> Result<Installation, Failure> {
+fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failure> {
     if !matches!(replicas, 1 | 3 | 5) {
         return Err(Failure::usage(format!(
             "--replicas {replicas} is not 1, 3 or 5: a majority decides, so an even number adds nothing"
@@ -261,7 +265,7 @@ fn make(data: &Path, replicas: u32) -> Result<Installation, Failure> {
 }
 
 fn free_port() -> Result<TcpListener, Failure> {
-    (0..PORT_DRAWS)
+    (0..PORT_ATTEMPTS_MAX)
         .map(|_| rand::random_range(PORTS))
         .filter(|port| reserve(*port))
         .find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok())
@@ -303,9 +307,9 @@ fn make_sealing_key(dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let new = dir.with_extension("new");
-    fs::create_dir_all(&new).map_err(|e| cannot("create", &new, e))?;
+    fs::create_dir_all(&new).map_err(|e| io_failure("create", &new, e))?;
     let path = new.join("1");
-    let key: [u8; resource::seal::SEALING_KEY_OCTETS] = rand::random();
+    let key: [u8; resource::seal::SEALING_KEY_BYTES] = rand::random();
     let mut options = File::options();
     options.create(true).truncate(true).write(true).mode(0o600);
     let written = options.open(&path).and_then(|mut file| {
@@ -314,7 +318,7 @@ fn make_sealing_key(dir: &Path) -> Result<(), Failure> {
     });
     written
         .and_then(|()| fs::rename(&new, dir))
-        .map_err(|e| cannot("write", &path, e))
+        .map_err(|e| io_failure("write", &path, e))
 }
 
 fn write(data: &Path, installation: &Installation) -> Result<(), Failure> {
@@ -327,10 +331,10 @@ fn write(data: &Path, installation: &Installation) -> Result<(), Failure> {
     written
         .and_then(|()| fs::rename(&new, &place))
         .and_then(|()| File::open(data)?.sync_all())
-        .map_err(|e| cannot("write", &place, e))
+        .map_err(|e| io_failure("write", &place, e))
 }
 
-fn cannot(what: &str, path: &Path, error: io::Error) -> Failure {
+fn io_failure(what: &str, path: &Path, error: io::Error) -> Failure {
     Failure::Failed(format!("cannot {what} {}: {error}", path.display()))
 }
 
@@ -339,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_start_is_the_same_cluster() {
+    fn restart_keeps_the_same_cluster() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
         let first = open(dir.path(), Some(3)).unwrap().installation;
@@ -355,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn two_cannot_have_one_directory() {
+    fn data_directory_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let _first = open(dir.path(), None).unwrap();
         let error = open(dir.path(), None).unwrap_err().to_string();
@@ -363,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_stay_what_they_were() {
+    fn replica_count_cannot_change() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path(), None).unwrap());
         let error = open(dir.path(), Some(3)).unwrap_err();

@@ -18,7 +18,7 @@ use crate::role::Probe;
 use crate::settings::Listener;
 
 /// How often the metrics forget what is old.
-const UPKEEP: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 struct Health {
     probes: Vec<Probe>,
@@ -34,7 +34,7 @@ pub async fn serve(
     let upkeep = metrics.clone();
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(UPKEEP).await;
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
             upkeep.run_upkeep();
         }
     });
@@ -68,12 +68,12 @@ async fn ready(State(health): State<Arc<Health>>) -> impl IntoResponse {
     let not_ready: Vec<String> = health
         .probes
         .iter()
-        .filter_map(|probe| Some(format!("{}: {}\n", probe.name, probe.ask().err()?)))
+        .filter_map(|probe| Some(format!("{}: {}\n", probe.name, probe.check().err()?)))
         .collect();
     let outdated: BTreeSet<String> = health.probes.iter().filter_map(Probe::outdated).collect();
     let notes = outdated
         .iter()
-        .map(|why| format!("the previous configuration is in use: {why}\n"));
+        .map(|reason| format!("the previous configuration is in use: {reason}\n"));
     let notes: String = notes.collect();
     match not_ready.is_empty() {
         true => (StatusCode::OK, format!("ready\n{notes}")),

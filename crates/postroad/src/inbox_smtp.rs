@@ -36,7 +36,7 @@ pub async fn serve(listener: TcpListener, receiver: impl Receiver) {
         };
         let (config, receiver) = (config.clone(), receiver.clone());
         // The delivery node reports and retries a broken connection.
-        tokio::spawn(async move { converse(socket, config, &*receiver).await.ok() });
+        tokio::spawn(async move { serve_connection(socket, config, &*receiver).await.ok() });
     }
 }
 
@@ -63,11 +63,11 @@ fn config() -> Config {
     // Every bounce on demand counts as an error.
     config.errors_max = u32::MAX;
     // The inbox sends no success notifications, so the relay must.
-    config.withheld.push("DSN");
+    config.disabled_extensions.push("DSN");
     config
 }
 
-async fn converse(
+async fn serve_connection(
     mut socket: TcpStream,
     config: Arc<Config>,
     receiver: &impl Receiver,

@@ -71,8 +71,8 @@ const VERSION: &str = env!("POSTROAD_VERSION");
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    private::begin();
-    let (cli, plugin) = cli().unwrap_or_else(|error| leave(&error));
+    private::set_private_umask();
+    let (cli, plugin) = cli().unwrap_or_else(|error| exit_with_usage_error(&error));
     telemetry::start_logs(&cli.logs, &cli.command);
     #[cfg(target_os = "linux")]
     if cli.command.is_node() {
@@ -106,7 +106,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::from(exit_code::DONE.0),
         Err(failure) => {
             // A setting or a file may hold a key where none should be, and errors quote what they do not understand.
-            eprintln!("postroad: {}", keys::hide(&failure.to_string()));
+            eprintln!("postroad: {}", keys::redact_keys(&failure.to_string()));
             failure.exit_code()
         }
     }
@@ -149,8 +149,8 @@ fn parse(
 }
 
 /// Says what is wrong with the command line, which it quotes: a key may stand where its file's name belongs.
-fn leave(error: &clap::Error) -> ! {
-    match keys::hide(&error.to_string()) {
+fn exit_with_usage_error(error: &clap::Error) -> ! {
+    match keys::redact_keys(&error.to_string()) {
         Cow::Borrowed(_) => error.exit(),
         Cow::Owned(text) => {
             eprint!("{text}");

@@ -16,7 +16,7 @@ use mail::escape;
 use crate::failure::Failure;
 
 /// Why something could not be written that somebody waits for.
-static LOST: OnceLock<io::Error> = OnceLock::new();
+static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 static CLOSED: AtomicBool = AtomicBool::new(false);
 
 macro_rules! print {
@@ -38,12 +38,12 @@ macro_rules! eprintln {
 
 /// To standard output.
 pub fn write(text: Arguments<'_>) {
-    note(io::stdout().lock().write_all(escaped(text).as_bytes()));
+    record_write_result(io::stdout().lock().write_all(escaped(text).as_bytes()));
 }
 
 /// To standard output, without escaping. Text from the network must not reach a terminal this way.
 pub fn write_raw(bytes: &[u8]) {
-    note(io::stdout().lock().write_all(bytes));
+    record_write_result(io::stdout().lock().write_all(bytes));
 }
 
 /// To standard error. Where that cannot be written to, nobody can be told.
@@ -63,12 +63,12 @@ pub fn is_closed() -> bool {
     CLOSED.load(Ordering::Relaxed)
 }
 
-fn note(written: io::Result<()>) {
+fn record_write_result(written: io::Result<()>) {
     CLOSED.fetch_or(written.is_err(), Ordering::Relaxed);
     if let Err(error) = written
         && error.kind() != ErrorKind::BrokenPipe
     {
-        let _ = LOST.set(error);
+        let _ = WRITE_ERROR.set(error);
     }
 }
 
@@ -77,8 +77,8 @@ fn note(written: io::Result<()>) {
 /// # Errors
 /// Something could not be written, as to a file on a full disk. A reader that left is no error.
 pub fn finish() -> Result<(), Failure> {
-    note(io::stdout().lock().flush());
-    match LOST.get() {
+    record_write_result(io::stdout().lock().flush());
+    match WRITE_ERROR.get() {
         None => Ok(()),
         Some(error) => Err(Failure::Failed(format!(
             "the answer is not whole, as standard output cannot be written to: {error}"

@@ -20,19 +20,19 @@ use rustix::fs::Mode;
 use crate::failure::Failure;
 
 /// Permissions of everybody but the owner.
-const NOT_THE_OWNER: u32 = 0o077;
+const GROUP_AND_OTHERS: u32 = 0o077;
 /// Permissions of those who are neither the owner nor of the group.
 const OTHERS: u32 = 0o007;
 /// A new directory's files get its group: so volumes are made whose group is meant to have access.
 const SET_GROUP_ID: u32 = 0o2000;
 
 /// From now on every file that the process makes is for its owner alone. To be called before there are threads.
-pub fn begin() {
+pub fn set_private_umask() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// What a data directory holds, by which it is known, and which of its entries are Postroad's.
-pub struct Kind {
+pub struct DataDirKind {
     /// Without this file nothing in it is known to be Postroad's.
     mark: &'static str,
     /// Names of the others; with `*` at the end, what begins so.
@@ -40,7 +40,7 @@ pub struct Kind {
 }
 
 /// Of `postroad up`.
-pub const UP: Kind = Kind {
+pub const UP: DataDirKind = DataDirKind {
     mark: "up.json",
     names: &[
         "DEV",
@@ -56,7 +56,7 @@ pub const UP: Kind = Kind {
     ],
 };
 /// Of a queue node.
-pub const QUEUE: Kind = Kind {
+pub const QUEUE: DataDirKind = DataDirKind {
     mark: "IDENTITY",
     names: &[
         "LOCK",
@@ -69,12 +69,12 @@ pub const QUEUE: Kind = Kind {
     ],
 };
 /// Of a delivery node.
-pub const DELIVERY: Kind = Kind {
+pub const DELIVERY: DataDirKind = DataDirKind {
     mark: "journal",
     names: &["LOCK", "journal.new"],
 };
 
-impl Kind {
+impl DataDirKind {
     fn has(&self, name: &str) -> bool {
         let is = |one: &&str| match one.strip_suffix('*') {
             Some(begin) => name.starts_with(begin),
@@ -88,9 +88,9 @@ impl Kind {
 ///
 /// # Errors
 /// It cannot be made.
-pub fn directory(dir: &Path, kind: &Kind) -> Result<(), Failure> {
+pub fn directory(dir: &Path, kind: &DataDirKind) -> Result<(), Failure> {
     new_directory(dir)?;
-    let open = close(dir, kind, rustix::process::geteuid().as_raw());
+    let open = restrict_permissions(dir, kind, rustix::process::geteuid().as_raw());
     if open > 0 {
         tracing::warn!(
             dir = %dir.display(), open,
@@ -113,12 +113,12 @@ pub fn new_directory(dir: &Path) -> Result<(), Failure> {
         .map_err(|error| Failure::Failed(format!("cannot create {}: {error}", dir.display())))
 }
 
-/// Closes what is Postroad's for the user `own`, and gives how much stays open to others.
-fn close(dir: &Path, kind: &Kind, own: u32) -> usize {
+/// Closes what is Postroad's for the user `own_uid`, and gives how much stays open to others.
+fn restrict_permissions(dir: &Path, kind: &DataDirKind, own_uid: u32) -> usize {
     let Ok(top) = fs::metadata(dir) else { return 0 };
     // Root needs no group.
-    let by_group = top.uid() != own && own != 0;
-    let closed = if by_group { OTHERS } else { NOT_THE_OWNER };
+    let by_group = top.uid() != own_uid && own_uid != 0;
+    let forbidden_bits = if by_group { OTHERS } else { GROUP_AND_OTHERS };
     if by_group {
         rustix::process::umask(Mode::RWXO);
     }
@@ -132,18 +132,18 @@ fn close(dir: &Path, kind: &Kind, own: u32) -> usize {
     // A volume's root is as it must be: on its machine there are no others. Nor is a directory closed that others use too.
     let is_volume = by_group && top.mode() & SET_GROUP_ID != 0;
     if others.is_empty() && (is_known || ours.is_empty()) && !is_volume {
-        open += close_one(dir, &top, own, closed);
+        open += restrict_path(dir, &top, own_uid, forbidden_bits);
     }
     if !is_known {
         return open;
     }
     let mut directories = Vec::new();
     for entry in ours {
-        open += close_entry(&entry, own, closed, &mut directories);
+        open += restrict_entry(&entry, own_uid, forbidden_bits, &mut directories);
     }
     while let Some(dir) = directories.pop() {
         for entry in entries(&dir) {
-            open += close_entry(&entry, own, closed, &mut directories);
+            open += restrict_entry(&entry, own_uid, forbidden_bits, &mut directories);
         }
     }
     open
@@ -155,7 +155,12 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Closes one entry; a directory is left for later.
-fn close_entry(path: &Path, own: u32, closed: u32, directories: &mut Vec<PathBuf>) -> usize {
+fn restrict_entry(
+    path: &Path,
+    own_uid: u32,
+    forbidden_bits: u32,
+    directories: &mut Vec<PathBuf>,
+) -> usize {
     // Not followed: a link's target is no part of the directory.
     let Ok(found) = fs::symlink_metadata(path) else {
         return 0;
@@ -166,18 +171,19 @@ fn close_entry(path: &Path, own: u32, closed: u32, directories: &mut Vec<PathBuf
     if found.is_dir() {
         directories.push(path.to_owned());
     }
-    close_one(path, &found, own, closed)
+    restrict_path(path, &found, own_uid, forbidden_bits)
 }
 
 /// 1: others may still read it.
-fn close_one(path: &Path, found: &Metadata, own: u32, closed: u32) -> usize {
+fn restrict_path(path: &Path, found: &Metadata, own_uid: u32, forbidden_bits: u32) -> usize {
     let mode = found.mode() & 0o7777;
-    if mode & closed == 0 {
+    if mode & forbidden_bits == 0 {
         return 0;
     }
     // Root could close others' files too, and would take them from programs that run as somebody else.
-    let may = found.uid() == own;
-    let changed = may.then(|| fs::set_permissions(path, Permissions::from_mode(mode & !closed)));
+    let may = found.uid() == own_uid;
+    let changed =
+        may.then(|| fs::set_permissions(path, Permissions::from_mode(mode & !forbidden_bits)));
     match changed {
         Some(Ok(())) => 0,
         // Gone meanwhile.
@@ -215,40 +221,40 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ours_is_closed_to_all_others() {
+    fn own_entries_become_owner_only() {
         let dir = open_tree();
-        let own = fs::metadata(dir.path()).unwrap().uid();
-        assert_eq!(close(dir.path(), &UP, own), 0);
+        let own_uid = fs::metadata(dir.path()).unwrap().uid();
+        assert_eq!(restrict_permissions(dir.path(), &UP, own_uid), 0);
         assert_eq!(modes(dir.path()), [0o700, 0o700, 0o700, 0o600]);
     }
 
     #[test]
-    fn what_postroad_did_not_make_stays_as_it_is() {
+    fn unrelated_entries_are_unchanged() {
         let dir = open_tree();
-        let own = fs::metadata(dir.path()).unwrap().uid();
+        let own_uid = fs::metadata(dir.path()).unwrap().uid();
         let site = dir.path().join("index.html");
         fs::write(&site, "hello").unwrap();
         fs::set_permissions(&site, Permissions::from_mode(0o644)).unwrap();
-        assert_eq!(close(dir.path(), &UP, own), 0);
+        assert_eq!(restrict_permissions(dir.path(), &UP, own_uid), 0);
         assert_eq!(modes(dir.path()), [0o775, 0o700, 0o700, 0o600]);
         assert_eq!(fs::metadata(&site).unwrap().mode() & 0o777, 0o644);
 
         let before = open_tree();
         fs::remove_file(before.path().join("up.json")).unwrap();
-        assert_eq!(close(before.path(), &UP, own), 0);
+        assert_eq!(restrict_permissions(before.path(), &UP, own_uid), 0);
         assert_eq!(modes(before.path()), [0o775, 0o755, 0o777, 0o664]);
     }
 
     #[test]
-    fn what_is_anothers_stays_as_it_is_and_is_counted() {
+    fn entries_of_other_users_are_unchanged_and_counted() {
         let dir = open_tree();
         let other = fs::metadata(dir.path()).unwrap().uid() + 1;
         // Its root is a volume's.
-        assert_eq!(close(dir.path(), &UP, other), 3);
+        assert_eq!(restrict_permissions(dir.path(), &UP, other), 3);
         assert_eq!(modes(dir.path()), [0o775, 0o755, 0o777, 0o664]);
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(close(dir.path(), &UP, other), 4);
+        assert_eq!(restrict_permissions(dir.path(), &UP, other), 4);
         // The process of this test goes on with the umask that it should have.
-        begin();
+        set_private_umask();
     }
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use delivery::{Credential, Credentials};
-use resource::{Catalog, Compiled, DocumentKind, Invalid};
+use resource::{Catalog, Compiled, DocumentKind, InvalidResources};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -22,9 +22,9 @@ use files::{Fingerprint, fingerprint, read_files};
 /// How often the directory is looked at. Polling sees what every kind of volume does; a change is a matter of seconds.
 const POLL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
 /// A change is read when nothing has changed for so long: a file that is being written is not whole.
-const SETTLED: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 300 });
+const DEBOUNCE: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 300 });
 /// A network file system that does not answer for so long is away.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const FILE_SYSTEM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum DirError {
         /// The directory.
         path: PathBuf,
         /// Every fault.
-        source: Invalid,
+        source: InvalidResources,
     },
     /// What was declared is missing.
     #[error("{path}: {text}")]
@@ -75,27 +75,27 @@ impl DirError {
 }
 
 /// How the files of a directory are: those with resources, and those of its Secrets.
-type Seen = (Fingerprint, Fingerprint);
+type DirFingerprint = (Fingerprint, Fingerprint);
 
-fn look(path: &Path) -> Result<Seen, DirError> {
+fn dir_fingerprint(path: &Path) -> Result<DirFingerprint, DirError> {
     Ok((fingerprint(path)?, secret_files::stamps(path)))
 }
 
 /// What a directory declares, as one look found it.
-struct Found {
-    seen: Seen,
+struct DirSnapshot {
+    fingerprint: DirFingerprint,
     compiled: Compiled,
-    secrets: secret_files::Found,
+    secrets: secret_files::LoadedSecrets,
     /// Names of the files that declare something, and of those that do not.
     declaring: BTreeSet<String>,
     empty: BTreeSet<String>,
     notes: Vec<String>,
 }
 
-impl Found {
-    fn read(path: &Path, secrets: &Mutex<Secrets>) -> Result<Found, DirError> {
+impl DirSnapshot {
+    fn read(path: &Path, secrets: &Mutex<Secrets>) -> Result<DirSnapshot, DirError> {
         // Taken before reading: what changes in between is seen at the next look.
-        let seen = look(path)?;
+        let seen = dir_fingerprint(path)?;
         let files = read_files(path)?;
         let (mut declaring, mut empty) = (BTreeSet::new(), BTreeSet::from_iter(files.others));
         for (name, text) in &files.texts {
@@ -112,8 +112,8 @@ impl Found {
         if compiled.documents.is_empty() && !path.join(crate::secret_files::SECRETS).exists() {
             secrets.faults.clear();
         }
-        Ok(Found {
-            seen,
+        Ok(DirSnapshot {
+            fingerprint: seen,
             compiled,
             secrets,
             declaring,
@@ -150,7 +150,7 @@ impl Found {
     }
 
     /// Why this cannot be what a person wants who had `before`; `None`: it can.
-    fn is_missing(&self, before: &Found) -> Option<String> {
+    fn accidental_loss(&self, before: &DirSnapshot) -> Option<String> {
         if let Some(name) = self.empty.intersection(&before.declaring).next() {
             return Some(format!(
                 "{name} is empty, or holds no resources any more; write it again, or delete it if nothing of what it declared is wanted"
@@ -185,7 +185,7 @@ type Refresh = oneshot::Sender<()>;
 
 /// What a directory says, as it changes.
 #[derive(Clone)]
-pub struct Followed {
+pub struct WatchedDir {
     /// The directory's absolute path.
     pub path: PathBuf,
     /// Changes after each change of the channels below, and after each rejection.
@@ -197,7 +197,7 @@ pub struct Followed {
     pub credentials: watch::Receiver<Arc<Credentials>>,
 }
 
-impl Followed {
+impl WatchedDir {
     /// The status after all changes that were made before this call. `None`: the node is stopping.
     async fn refreshed(&self) -> Option<Status> {
         let (request, done) = oneshot::channel();
@@ -212,32 +212,32 @@ impl Followed {
 ///
 /// # Errors
 /// The first version cannot be used.
-pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Followed, DirError> {
+pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<WatchedDir, DirError> {
     let salt: [u8; 32] = rand::random();
     let secrets = Arc::new(Mutex::new(Secrets::new(&path, &salt)));
     let first = {
         let (path, secrets) = (path.clone(), secrets.clone());
-        let work = tokio::task::spawn_blocking(move || Found::read(&path, &secrets));
+        let work = tokio::task::spawn_blocking(move || DirSnapshot::read(&path, &secrets));
         work.await
     };
     let first = first.unwrap_or_else(|error| Err(DirError::io(&path, io::Error::other(error))))?;
-    let (tell, declared) = watch::channel(None);
-    let (tell_credentials, credentials) = watch::channel(Arc::default());
-    let (tell_status, status) = watch::channel(Status::default());
+    let (catalog_tx, declared) = watch::channel(None);
+    let (credentials_tx, credentials) = watch::channel(Arc::default());
+    let (status_tx, status) = watch::channel(Status::default());
     let (refresh, requests) = mpsc::channel(1);
     let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
     let mut watcher = Watcher {
         path,
         secrets,
-        tell,
-        tell_credentials,
-        tell_status,
+        catalog_tx,
+        credentials_tx,
+        status_tx,
         used: None,
         refused: None,
     };
-    watcher.take(first);
+    watcher.apply(first);
     tokio::spawn(async move { stop.run_until_cancelled(watcher.follow(requests)).await });
-    Ok(Followed {
+    Ok(WatchedDir {
         path: absolute,
         status,
         refresh,
@@ -250,13 +250,13 @@ struct Watcher {
     path: PathBuf,
     /// Read by one look at a time.
     secrets: Arc<Mutex<Secrets>>,
-    tell: watch::Sender<Option<Arc<Catalog>>>,
-    tell_credentials: watch::Sender<Arc<Credentials>>,
-    tell_status: watch::Sender<Status>,
+    catalog_tx: watch::Sender<Option<Arc<Catalog>>>,
+    credentials_tx: watch::Sender<Arc<Credentials>>,
+    status_tx: watch::Sender<Status>,
     /// What is in use.
-    used: Option<Found>,
+    used: Option<DirSnapshot>,
     /// What was looked at last and cannot be used; the inner `None`: it cannot be read.
-    refused: Option<Option<Seen>>,
+    refused: Option<Option<DirFingerprint>>,
 }
 
 impl Watcher {
@@ -276,9 +276,9 @@ impl Watcher {
 
     /// Reads the directory if it changed. Returns false if it is still changing.
     async fn update(&mut self) -> bool {
-        let seen = self.ask(look).await.ok();
-        let same = self.used.as_ref().map(|used| &used.seen) == seen.as_ref();
-        let again = same && (self.used.as_ref()).is_some_and(|used| used.secrets.look_again);
+        let seen = self.run_blocking(dir_fingerprint).await.ok();
+        let same = self.used.as_ref().map(|used| &used.fingerprint) == seen.as_ref();
+        let again = same && (self.used.as_ref()).is_some_and(|used| used.secrets.should_retry);
         let known = match &self.refused {
             Some(refused) => *refused == seen,
             None => same && !again,
@@ -286,48 +286,50 @@ impl Watcher {
         if known {
             return true;
         }
-        tokio::time::sleep(SETTLED).await;
-        if self.ask(look).await.ok() != seen {
+        tokio::time::sleep(DEBOUNCE).await;
+        if self.run_blocking(dir_fingerprint).await.ok() != seen {
             return false;
         }
         let secrets = self.secrets.clone();
-        let found = self.ask(move |path| Found::read(path, &secrets)).await;
+        let found = self
+            .run_blocking(move |path| DirSnapshot::read(path, &secrets))
+            .await;
         // It changed while it was read.
-        if self.ask(look).await.ok() != seen {
+        if self.run_blocking(dir_fingerprint).await.ok() != seen {
             return false;
         }
         match found {
-            Ok(found) if seen.as_ref() != Some(&found.seen) => return false,
+            Ok(found) if seen.as_ref() != Some(&found.fingerprint) => return false,
             // What could not be read is still so.
-            Ok(found) if again && found.secrets.look_again && self.refused.is_none() => {}
-            Ok(found) => crate::threads::long(|| self.take(found)),
+            Ok(found) if again && found.secrets.should_retry && self.refused.is_none() => {}
+            Ok(found) => crate::threads::run_blocking(|| self.apply(found)),
             Err(error) => {
                 // I/O errors can be transient, so retry even if the files have not changed.
                 self.refused = match error {
                     DirError::Io { .. } => Some(None),
                     _ => Some(seen),
                 };
-                self.refuse(error.to_string());
+                self.keep_previous(error.to_string());
             }
         }
         true
     }
 
     /// Asks the file system, and says when it does not answer.
-    async fn ask<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &mut self,
         what: impl FnOnce(&Path) -> Result<T, DirError> + Send + 'static,
     ) -> Result<T, DirError> {
         let path = self.path.clone();
         let mut work = tokio::task::spawn_blocking(move || what(&path));
-        let answer = match tokio::time::timeout(ANSWER_MAX, &mut work).await {
+        let answer = match tokio::time::timeout(FILE_SYSTEM_TIMEOUT, &mut work).await {
             Ok(answer) => answer,
             Err(_) => {
                 self.refused = Some(None);
-                self.refuse(format!(
+                self.keep_previous(format!(
                     "{} did not answer for {} s; look after its file system",
                     self.path.display(),
-                    ANSWER_MAX.as_secs()
+                    FILE_SYSTEM_TIMEOUT.as_secs()
                 ));
                 work.await
             }
@@ -336,12 +338,15 @@ impl Watcher {
     }
 
     /// Uses what was found, if it can be meant.
-    fn take(&mut self, found: Found) {
-        let missing = self.used.as_ref().and_then(|used| found.is_missing(used));
+    fn apply(&mut self, found: DirSnapshot) {
+        let missing = self
+            .used
+            .as_ref()
+            .and_then(|used| found.accidental_loss(used));
         if let Some(text) = missing {
-            self.refused = Some(Some(found.seen));
+            self.refused = Some(Some(found.fingerprint));
             let path = self.path.clone();
-            return self.refuse(DirError::Missing { path, text }.to_string());
+            return self.keep_previous(DirError::Missing { path, text }.to_string());
         }
         let path = self.path.display();
         let noted = self.used.as_ref().map(|used| &used.notes);
@@ -357,9 +362,9 @@ impl Watcher {
             }
         }
         metrics::gauge!("postroad_secrets_unusable").set(faults.len() as f64);
-        let credentials = self.with_former(found.credentials());
+        let credentials = self.with_previous_credentials(found.credentials());
         // Before the resources that name them.
-        self.tell_credentials.send_replace(Arc::new(credentials));
+        self.credentials_tx.send_replace(Arc::new(credentials));
         let is_first = self.used.is_none();
         self.refused = None;
         // Waiting for the first resources is no state to stay in either.
@@ -375,18 +380,18 @@ impl Watcher {
                 let (inbound, networks) = catalog.counts();
                 tracing::info!(%path, inbound, networks, "resources read again");
             }
-            let before = self.tell.borrow().clone().unwrap_or_default();
-            let catalog = catalog.after(&before, now_ms());
-            self.tell.send_replace(Some(Arc::new(catalog)));
+            let before = self.catalog_tx.borrow().clone().unwrap_or_default();
+            let catalog = catalog.carry_over_from(&before, now_ms());
+            self.catalog_tx.send_replace(Some(Arc::new(catalog)));
         }
-        self.tell_status.send_replace(found.status());
+        self.status_tx.send_replace(found.status());
         self.used = Some(found);
     }
 
-    /// Mail that waits for a domain that is declared no more still logs in where that domain's mail goes ([`Catalog::after`]).
-    fn with_former(&self, mut credentials: Credentials) -> Credentials {
-        let catalog = self.tell.borrow().clone().unwrap_or_default();
-        let before = self.tell_credentials.borrow().clone();
+    /// Mail that waits for a domain that is declared no more still logs in where that domain's mail goes ([`Catalog::carry_over_from`]).
+    fn with_previous_credentials(&self, mut credentials: Credentials) -> Credentials {
+        let catalog = self.catalog_tx.borrow().clone().unwrap_or_default();
+        let before = self.credentials_tx.borrow().clone();
         for name in catalog.credentials() {
             if credentials.get(name).is_none()
                 && let Some(former) = before.get(name)
@@ -399,19 +404,19 @@ impl Watcher {
 
     /// Goes on with what was declared before, and says so where a person looks: in the log once, in the metrics and in readiness
     /// for as long as it lasts.
-    fn refuse(&mut self, fault: String) {
-        if self.tell_status.borrow().rejected.as_ref() == Some(&fault) {
+    fn keep_previous(&mut self, fault: String) {
+        if self.status_tx.borrow().rejected.as_ref() == Some(&fault) {
             return;
         }
         tracing::error!(fault, "keeping the previous configuration");
         let path = self.path.display().to_string();
         metrics::gauge!("postroad_config_unusable", "path" => path).set(1.0);
-        self.tell.send_if_modified(|catalog| {
+        self.catalog_tx.send_if_modified(|catalog| {
             let outdated = catalog.as_ref().map(|now| now.with_outdated(Some(&fault)));
             *catalog = outdated.map(Arc::new);
             catalog.is_some()
         });
-        self.tell_status
+        self.status_tx
             .send_modify(|status| status.rejected = Some(fault));
     }
 }

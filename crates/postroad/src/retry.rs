@@ -7,25 +7,25 @@ use proto::QueueClient;
 use proto::client::ClientConfig;
 use queue::retry::Policy;
 use queue_node::{HistorySettings, ReportSettings};
-use resource::{Catalog, ProcessName, ReportDomains};
+use resource::{Catalog, DsnSenderDomains, ProcessName};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::declared::{Declared, follow_queue, report_files};
-use crate::resource_dir::Followed;
+use crate::declared::{CatalogReceiver, follow_queue, report_files};
+use crate::resource_dir::WatchedDir;
 
 /// Where a queue node's retry times, and what else it is told, come from.
-pub enum RetryTimes {
+pub enum QueueConfigSource {
     /// A directory whose state another role of this process reports to the queue.
-    Files(Declared),
+    Files(CatalogReceiver),
     /// A directory that only this role reads.
-    OwnFiles(Followed),
+    OwnFiles(WatchedDir),
     /// The queue itself, once this node belongs to it.
     Queue,
 }
 
 /// What flags of the process say before any RelayCluster does.
-pub struct Process {
+pub struct ProcessSettings {
     /// Its name.
     pub name: ProcessName,
     /// How much of people's addresses it logs.
@@ -33,39 +33,44 @@ pub struct Process {
 }
 
 /// Tells a queue node what changes.
-pub struct Tell {
-    process: Process,
+pub struct QueueConfigSenders {
+    process: ProcessSettings,
     retry: watch::Sender<Policy>,
     history: watch::Sender<Option<HistorySettings>>,
     suppression: watch::Sender<Option<Arc<Catalog>>>,
     report_settings: watch::Sender<Option<Arc<ReportSettings>>>,
 }
 
-impl Tell {
+impl QueueConfigSenders {
     /// The catalog for the suppression rule; `None` until it is known.
     pub fn suppression(&self) -> watch::Receiver<Option<Arc<Catalog>>> {
         self.suppression.subscribe()
     }
 }
 
-impl RetryTimes {
-    /// Fills in what is declared now; the rest comes by [`RetryTimes::follow`].
-    pub fn begin(&self, process: Process, config: &mut queue_node::Config) -> Tell {
+impl QueueConfigSource {
+    /// Fills in what is declared now; the rest comes by [`QueueConfigSource::follow`].
+    pub fn begin(
+        &self,
+        process: ProcessSettings,
+        config: &mut queue_node::Config,
+    ) -> QueueConfigSenders {
         let catalog = match self {
-            RetryTimes::Files(declared) | RetryTimes::OwnFiles(Followed { declared, .. }) => {
+            QueueConfigSource::Files(declared)
+            | QueueConfigSource::OwnFiles(WatchedDir { declared, .. }) => {
                 Some(declared.borrow().clone().unwrap_or_default())
             }
-            RetryTimes::Queue => None,
+            QueueConfigSource::Queue => None,
         };
         let history = watch::Sender::new(catalog.as_deref().map(history_settings));
         config.history.settings = history.subscribe();
         let suppression = watch::Sender::new(catalog.clone());
         let now = catalog.as_deref().map(policy).unwrap_or_default();
-        let (retry, follow_retry) = watch::channel(now);
+        let (retry, retry_rx) = watch::channel(now);
         let now = catalog.map(|catalog| Arc::new(process.report_settings(&catalog)));
-        let (report_settings, follow_told) = watch::channel(now);
-        (config.retry, config.report_settings) = (follow_retry, follow_told);
-        Tell {
+        let (report_settings, report_settings_rx) = watch::channel(now);
+        (config.retry, config.report_settings) = (retry_rx, report_settings_rx);
+        QueueConfigSenders {
             process,
             retry,
             history,
@@ -79,12 +84,12 @@ impl RetryTimes {
         self,
         config: ClientConfig,
         mut ready: watch::Receiver<bool>,
-        tell: Tell,
+        senders: QueueConfigSenders,
         stop: CancellationToken,
     ) {
         let mut declared = match self {
-            RetryTimes::Files(declared) => declared,
-            RetryTimes::OwnFiles(files) => {
+            QueueConfigSource::Files(declared) => declared,
+            QueueConfigSource::OwnFiles(files) => {
                 let declared = files.declared.clone();
                 tokio::spawn(stop.run_until_cancelled_owned(async move {
                     if ready.wait_for(|ready| *ready).await.is_ok() {
@@ -93,7 +98,7 @@ impl RetryTimes {
                 }));
                 declared
             }
-            RetryTimes::Queue => {
+            QueueConfigSource::Queue => {
                 if ready.wait_for(|ready| *ready).await.is_err() {
                     return;
                 }
@@ -107,19 +112,19 @@ impl RetryTimes {
             }
             let now = declared.borrow_and_update().clone();
             if let Some(catalog) = now {
-                replace(&tell.history, Some(history_settings(&catalog)));
-                tell.suppression.send_replace(Some(catalog.clone()));
+                send_if_changed(&senders.history, Some(history_settings(&catalog)));
+                senders.suppression.send_replace(Some(catalog.clone()));
                 // In this order: who hears the second may count on the first.
-                replace(&tell.retry, policy(&catalog));
-                let report_settings = Arc::new(tell.process.report_settings(&catalog));
-                replace(&tell.report_settings, Some(report_settings));
+                send_if_changed(&senders.retry, policy(&catalog));
+                let report_settings = Arc::new(senders.process.report_settings(&catalog));
+                send_if_changed(&senders.report_settings, Some(report_settings));
             }
         }
     }
 }
 
 /// Tells only what is another value.
-fn replace<T: PartialEq>(tell: &watch::Sender<T>, now: T) {
+fn send_if_changed<T: PartialEq>(tell: &watch::Sender<T>, now: T) {
     tell.send_if_modified(|before| {
         let changed = *before != now;
         *before = now;
@@ -127,11 +132,11 @@ fn replace<T: PartialEq>(tell: &watch::Sender<T>, now: T) {
     });
 }
 
-impl Process {
+impl ProcessSettings {
     /// What people are told, where `catalog` is declared.
     fn report_settings(&self, catalog: &Catalog) -> ReportSettings {
         ReportSettings {
-            reports: ReportDomains::new(self.name.at_queue(Some(catalog)), catalog),
+            reports: DsnSenderDomains::new(self.name.at_queue(Some(catalog)), catalog),
             log_addresses: self.log_addresses.unwrap_or(catalog.log_addresses()),
         }
     }

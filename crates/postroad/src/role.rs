@@ -11,7 +11,7 @@ use resource::{ProcessName, parse_hostname};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::declared::Declared;
+use crate::declared::CatalogReceiver;
 use crate::failure::Failure;
 use crate::settings::{self, ClientNode};
 use crate::{health, shutdown};
@@ -40,9 +40,9 @@ pub struct Role {
 pub struct Probe {
     /// Of the role, for people.
     pub name: String,
-    ask: Arc<dyn Fn() -> Result<(), String> + Send + Sync>,
+    check: Arc<dyn Fn() -> Result<(), String> + Send + Sync>,
     /// What the role follows.
-    declared: Option<Declared>,
+    declared: Option<CatalogReceiver>,
 }
 
 impl Probe {
@@ -53,28 +53,32 @@ impl Probe {
     ) -> Probe {
         Probe {
             name: name.into(),
-            ask: Arc::new(ask),
+            check: Arc::new(ask),
             declared: None,
         }
     }
 
     /// Of a role that goes by what is declared.
-    fn following(self, declared: Declared) -> Probe {
+    fn with_catalog(self, declared: CatalogReceiver) -> Probe {
         let declared = Some(declared);
         Probe { declared, ..self }
     }
 
     /// Of a role that only says yes or no.
-    fn of(name: impl Into<String>, ready: watch::Receiver<bool>, why_not: &'static str) -> Probe {
+    fn from_flag(
+        name: impl Into<String>,
+        ready: watch::Receiver<bool>,
+        not_ready_reason: &'static str,
+    ) -> Probe {
         Probe::new(name, move || match *ready.borrow() {
             true => Ok(()),
-            false => Err(why_not.into()),
+            false => Err(not_ready_reason.into()),
         })
     }
 
     /// Ready, or why not.
-    pub fn ask(&self) -> Result<(), String> {
-        (self.ask)()
+    pub fn check(&self) -> Result<(), String> {
+        (self.check)()
     }
 
     /// Why what is declared is not what the role goes by. It may be ready all the same: mail is taken and sent as before.

@@ -17,12 +17,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use keys::{FileError, Stamp};
+use keys::{FileError, FileStamp};
 use resource::document::sha256;
-use resource::encode::{self, AccountSecret, Named};
+use resource::encode::{self, AccountSecret, ResourceId};
 use resource::seal::CertificateBody;
 use resource::{AccountFile, CA_FILE, CaBundle, Compiled, Document, SinkSecrets, read_ca_bundle};
-use sasl::{SALT_OCTETS, Secret, Verifier};
+use sasl::{SALT_BYTES, Secret, Verifier};
 
 /// The directory beside the resources in which each Secret is a directory, with its keys as files.
 pub const SECRETS: &str = "secrets";
@@ -42,7 +42,7 @@ const CLIENT_SECRET: &str = "client-secret";
 const REFRESH_TOKEN: &str = "refresh-token";
 const PREVIOUS: &str = "previousPassword";
 /// Octets of a password: tokens that serve as one have a few thousand.
-pub const PASSWORD_OCTETS_MAX: usize = 8192;
+pub const PASSWORD_BYTES_MAX: usize = 8192;
 
 /// What a Secret holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,12 +63,12 @@ pub struct Login {
 
 /// Why a Secret cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum SecretError {
     /// The system does not let us read it.
     #[error(transparent)]
     File(#[from] FileError),
     /// It holds something else.
-    #[error("{} {why}", keys::shown_path(.path))]
+    #[error("{} {why}", keys::redacted_path(.path))]
     Content {
         /// Which file.
         path: PathBuf,
@@ -77,11 +77,13 @@ pub enum Fault {
     },
 }
 
-impl Fault {
+impl SecretError {
     /// The system may have been short of something, and no file shows when that is over.
-    fn may_pass(&self) -> bool {
+    fn is_transient(&self) -> bool {
         match self {
-            Fault::File(FileError::Read { source, .. }) => source.kind() != ErrorKind::NotFound,
+            SecretError::File(FileError::Read { source, .. }) => {
+                source.kind() != ErrorKind::NotFound
+            }
             _ => false,
         }
     }
@@ -91,18 +93,18 @@ impl Fault {
 ///
 /// # Errors
 /// It has no password, or a file that cannot be used.
-pub fn read(resources: &Path, secret_name: &str) -> Result<Login, Fault> {
+pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
     let dir = resources.join(SECRETS).join(secret_name);
-    let password = if_there(line(&dir.join(PASSWORD)))?;
-    let client_secret = if_there(line(&dir.join(CLIENT_SECRET)))?;
-    let refresh_token = if_there(line(&dir.join(REFRESH_TOKEN)))?;
+    let password = none_if_missing(line(&dir.join(PASSWORD)))?;
+    let client_secret = none_if_missing(line(&dir.join(CLIENT_SECRET)))?;
+    let refresh_token = none_if_missing(line(&dir.join(REFRESH_TOKEN)))?;
     let certificate = certificate(&dir)?;
     let (password, client_secret) = match (password, client_secret) {
         (Some(password), client_secret) => (password, client_secret),
         (None, Some(client_secret)) => (client_secret, None),
         (None, None) if certificate.is_some() || refresh_token.is_some() => (String::new(), None),
         (None, None) => {
-            return Err(Fault::Content {
+            return Err(SecretError::Content {
                 path: dir,
                 why: "holds no file password, nor client-secret or refresh-token for OAuth, nor \
                       tls.crt with tls.key for a certificate; write the secret into one of them"
@@ -111,51 +113,53 @@ pub fn read(resources: &Path, secret_name: &str) -> Result<Login, Fault> {
         }
     };
     Ok(Login {
-        username: if_there(line(&dir.join(USERNAME)))?,
+        username: none_if_missing(line(&dir.join(USERNAME)))?,
         password: password.into(),
         client_secret: client_secret.map(Secret::from),
         refresh_token: refresh_token.map(Secret::from),
         certificate,
-        previous: if_there(line(&dir.join(PREVIOUS)))?.map(Secret::from),
+        previous: none_if_missing(line(&dir.join(PREVIOUS)))?.map(Secret::from),
     })
 }
 
 /// The certificate that lies there, if one does.
-fn certificate(dir: &Path) -> Result<Option<CertificateBody>, Fault> {
+fn certificate(dir: &Path) -> Result<Option<CertificateBody>, SecretError> {
     let read = |name: &str| {
-        let found = keys::read_limited(&dir.join(name)).map_err(Fault::from);
-        if_there(found)
+        let found = keys::read_limited(&dir.join(name)).map_err(SecretError::from);
+        none_if_missing(found)
     };
     let certificate = read(CertificateBody::CERTIFICATE)?;
     let key = read(CertificateBody::KEY)?;
     let found = CertificateBody::read(certificate.as_deref(), key.as_deref());
-    found.map_err(|why| Fault::Content {
+    found.map_err(|why| SecretError::Content {
         path: dir.into(),
         why,
     })
 }
 
-fn sink_secrets(dir: PathBuf) -> Result<SinkSecrets, Fault> {
-    let read = |name: &str| if_there(keys::read_limited(&dir.join(name)).map_err(Fault::from));
+fn sink_secrets(dir: PathBuf) -> Result<SinkSecrets, SecretError> {
+    let read = |name: &str| {
+        none_if_missing(keys::read_limited(&dir.join(name)).map_err(SecretError::from))
+    };
     let [current, next, ca] = SinkSecrets::FILES.map(read);
     let (current, next, ca) = (current?, next?, ca?);
     let found = SinkSecrets::read([current.as_deref(), next.as_deref(), ca.as_deref()]);
-    found.map_err(|why| Fault::Content { path: dir, why })
+    found.map_err(|why| SecretError::Content { path: dir, why })
 }
 
-fn ca_bundle(dir: PathBuf) -> Result<CaBundle, Fault> {
-    let file = if_there(keys::read_limited(&dir.join(CA_FILE)).map_err(Fault::from))?;
-    read_ca_bundle(file.as_deref()).map_err(|error| Fault::Content {
+fn ca_bundle(dir: PathBuf) -> Result<CaBundle, SecretError> {
+    let file = none_if_missing(keys::read_limited(&dir.join(CA_FILE)).map_err(SecretError::from))?;
+    read_ca_bundle(file.as_deref()).map_err(|error| SecretError::Content {
         path: dir,
         why: error.to_string(),
     })
 }
 
-fn is_missing(fault: &Fault) -> bool {
-    matches!(fault, Fault::File(FileError::Read { source, .. }) if source.kind() == ErrorKind::NotFound)
+fn is_missing(fault: &SecretError) -> bool {
+    matches!(fault, SecretError::File(FileError::Read { source, .. }) if source.kind() == ErrorKind::NotFound)
 }
 
-fn if_there<T>(found: Result<T, Fault>) -> Result<Option<T>, Fault> {
+fn none_if_missing<T>(found: Result<T, SecretError>) -> Result<Option<T>, SecretError> {
     match found {
         Err(fault) if is_missing(&fault) => Ok(None),
         found => found.map(Some),
@@ -163,8 +167,8 @@ fn if_there<T>(found: Result<T, Fault>) -> Result<Option<T>, Fault> {
 }
 
 /// The one line of a file.
-fn line(path: &Path) -> Result<String, Fault> {
-    one_line(&keys::read_text(path)?).map_err(|why| Fault::Content {
+fn line(path: &Path) -> Result<String, SecretError> {
+    one_line(&keys::read_text(path)?).map_err(|why| SecretError::Content {
         path: path.into(),
         why: why.into(),
     })
@@ -188,14 +192,14 @@ pub fn one_line(text: &str) -> Result<String, &'static str> {
             "holds more than one line, or characters that nobody types; write only the text into it",
         );
     }
-    if line.len() > PASSWORD_OCTETS_MAX {
+    if line.len() > PASSWORD_BYTES_MAX {
         return Err("is too long for a name or password; write only the text into it");
     }
     Ok(line.into())
 }
 
 /// How the files are, to see whether one changed.
-pub fn stamps(resources: &Path) -> Vec<(PathBuf, Stamp)> {
+pub fn stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
     // Without Secrets there is none; one that cannot be read is told when a resource names it.
     let Ok(secrets) = std::fs::read_dir(resources.join(SECRETS)) else {
         return Vec::new();
@@ -208,7 +212,7 @@ pub fn stamps(resources: &Path) -> Vec<(PathBuf, Stamp)> {
             .map(move |name| dir.join(name))
     });
     let mut found: Vec<_> = files
-        .filter_map(|path| Stamp::of(&path).map(|stamp| (path, stamp)))
+        .filter_map(|path| FileStamp::from_path(&path).map(|stamp| (path, stamp)))
         .collect();
     found.sort();
     found
@@ -219,7 +223,7 @@ pub struct Secrets {
     resources: PathBuf,
     /// Of what salts are made, so that an account has the same one each time.
     key: Vec<u8>,
-    good: HashMap<String, Login>,
+    last_good: HashMap<String, Login>,
     /// By namespace and name: hashing a password again takes a millisecond of CPU, which thousands of accounts would feel.
     accounts: HashMap<(String, String), (Login, AccountSecret)>,
     /// The last good secrets of EventSinks, by the name of the Secret.
@@ -230,7 +234,7 @@ pub struct Secrets {
 
 /// What one look gave.
 #[derive(Default)]
-pub struct Found {
+pub struct LoadedSecrets {
     /// Of smart hosts, by namespace and name of the Secret.
     pub credentials: BTreeMap<(String, String), Login>,
     /// What cannot be used, for people.
@@ -238,7 +242,7 @@ pub struct Found {
     /// How many of the first `faults` are about accounts.
     pub account_faults: usize,
     /// Some of that may be over a moment later.
-    pub look_again: bool,
+    pub should_retry: bool,
 }
 
 impl Secrets {
@@ -247,7 +251,7 @@ impl Secrets {
         Secrets {
             resources: resources.into(),
             key: key.into(),
-            good: HashMap::new(),
+            last_good: HashMap::new(),
             accounts: HashMap::new(),
             sinks: HashMap::new(),
             ca_bundles: HashMap::new(),
@@ -255,8 +259,8 @@ impl Secrets {
     }
 
     /// Reads what is named, and completes the documents of accounts whose passwords lie there.
-    pub fn read(&mut self, compiled: &mut Compiled) -> Found {
-        let mut found = Found::default();
+    pub fn read(&mut self, compiled: &mut Compiled) -> LoadedSecrets {
+        let mut found = LoadedSecrets::default();
         let mut good = HashMap::new();
         let mut accounts = HashMap::new();
         let mut usernames = HashMap::new();
@@ -303,7 +307,7 @@ impl Secrets {
                 found.credentials.insert(name, login);
             }
         }
-        (self.good, self.accounts) = (good, accounts);
+        (self.last_good, self.accounts) = (good, accounts);
         self.read_sinks(compiled, &mut found);
         self.read_ca_bundles(compiled, &mut found);
         found
@@ -315,14 +319,14 @@ impl Secrets {
         all.is_dir() && matches!(all.join(secret_name).try_exists(), Ok(false))
     }
 
-    fn read_sinks(&mut self, compiled: &mut Compiled, found: &mut Found) {
+    fn read_sinks(&mut self, compiled: &mut Compiled, found: &mut LoadedSecrets) {
         let before = std::mem::take(&mut self.sinks);
         for sink in &mut compiled.sinks {
             let name = &sink.secret_name;
             sink.secrets = match sink_secrets(self.resources.join(SECRETS).join(name)) {
                 Ok(secrets) => Some(secrets),
                 Err(fault) => {
-                    found.look_again |= fault.may_pass();
+                    found.should_retry |= fault.is_transient();
                     found.faults.push(format!(
                         "EventSink {}/{}: {fault}",
                         sink.key.namespace, sink.key.name
@@ -335,14 +339,14 @@ impl Secrets {
         }
     }
 
-    fn read_ca_bundles(&mut self, compiled: &mut Compiled, found: &mut Found) {
+    fn read_ca_bundles(&mut self, compiled: &mut Compiled, found: &mut LoadedSecrets) {
         let before = std::mem::take(&mut self.ca_bundles);
         for file in &mut compiled.ca_files {
             let name = &file.secret_name;
             file.bundle = match ca_bundle(self.resources.join(SECRETS).join(name)) {
                 Ok(bundle) => Some(bundle),
                 Err(fault) => {
-                    found.look_again |= fault.may_pass();
+                    found.should_retry |= fault.is_transient();
                     found.faults.push(format!("caSecretName {name}: {fault}"));
                     before.get(name).filter(|_| !self.is_removed(name)).cloned()
                 }
@@ -353,13 +357,13 @@ impl Secrets {
     }
 
     /// What a Secret holds, or held when it was good.
-    fn login(&self, secret_name: &str, what: &str, found: &mut Found) -> Option<Login> {
+    fn login(&self, secret_name: &str, what: &str, found: &mut LoadedSecrets) -> Option<Login> {
         match read(&self.resources, secret_name) {
             Ok(login) => Some(login),
             Err(fault) => {
-                found.look_again |= fault.may_pass();
+                found.should_retry |= fault.is_transient();
                 let former = self
-                    .good
+                    .last_good
                     .get(secret_name)
                     .filter(|_| !self.is_removed(secret_name))
                     .cloned();
@@ -380,14 +384,14 @@ impl Secrets {
         AccountSecret {
             username: login.username.clone(),
             verifiers: passwords
-                .map(|password| Verifier::of_password(password.expose(), salt))
+                .map(|password| Verifier::from_password(password.expose(), salt))
                 .collect(),
         }
     }
 }
 
-fn named(account: &AccountFile) -> Named<'_> {
-    Named {
+fn named(account: &AccountFile) -> ResourceId<'_> {
+    ResourceId {
         namespace: &account.namespace,
         name: &account.name,
         generation: 0,
@@ -403,13 +407,13 @@ fn document(account: &AccountFile, secret: &AccountSecret) -> Result<Document, S
 }
 
 /// Of an account: another one in each cluster, so that no table of hashed passwords fits two.
-fn salt(key: &[u8], namespace: &str, name: &str) -> [u8; SALT_OCTETS] {
+fn salt(key: &[u8], namespace: &str, name: &str) -> [u8; SALT_BYTES] {
     let mut text = b"postroad account salt v1\0".to_vec();
     text.extend_from_slice(key);
     // Neither a namespace nor a name has a slash.
     text.extend_from_slice(format!("/{namespace}/{name}").as_bytes());
-    let mut salt = [0; SALT_OCTETS];
-    salt.copy_from_slice(&sha256(&text)[..SALT_OCTETS]);
+    let mut salt = [0; SALT_BYTES];
+    salt.copy_from_slice(&sha256(&text)[..SALT_BYTES]);
     salt
 }
 

@@ -12,9 +12,9 @@ use crate::failure::Failure;
 use crate::role::{Probe, Role};
 
 /// Between two looks at whether all roles are ready, at the start.
-const LOOK: Duration = Duration::from_millis(20);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// When it takes longer than this to get ready, it is said why.
-const IMPATIENCE: Duration = Duration::from_secs(10);
+const NOT_READY_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// SIGTERM and SIGINT.
 pub struct Signals {
@@ -42,21 +42,21 @@ impl Signals {
 }
 
 /// The roles that still run. A stage is what leaves together.
-struct Running {
+struct RunningRoles {
     tasks: JoinSet<Result<(), Failure>>,
     names: HashMap<Id, (usize, String)>,
     stops: Vec<CancellationToken>,
 }
 
 /// How a role ended.
-struct Ended {
+struct RoleExit {
     stage: usize,
     outcome: Result<(), Failure>,
 }
 
-impl Running {
-    fn start(stages: Vec<Vec<Role>>) -> Running {
-        let mut running = Running {
+impl RunningRoles {
+    fn start(stages: Vec<Vec<Role>>) -> RunningRoles {
+        let mut running = RunningRoles {
             tasks: JoinSet::new(),
             names: HashMap::new(),
             stops: Vec::new(),
@@ -78,7 +78,7 @@ impl Running {
     }
 
     /// The next role that ends; pends for ever when none is left.
-    async fn ended(&mut self) -> Ended {
+    async fn next_exit(&mut self) -> RoleExit {
         let Some(joined) = self.tasks.join_next_with_id().await else {
             return std::future::pending().await;
         };
@@ -93,10 +93,10 @@ impl Running {
         };
         let (stage, name) = self.names.remove(&id).unwrap_or_default();
         let outcome = outcome.map_err(|failure| Failure::Failed(format!("{name}: {failure}")));
-        Ended { stage, outcome }
+        RoleExit { stage, outcome }
     }
 
-    fn left(&self, stage: usize) -> usize {
+    fn remaining_in_stage(&self, stage: usize) -> usize {
         self.names.values().filter(|(of, _)| *of == stage).count()
     }
 }
@@ -113,7 +113,7 @@ pub async fn run(stages: Vec<Vec<Role>>, announce: impl FnOnce()) -> Result<(), 
         .flatten()
         .map(|role| role.probe.clone())
         .collect();
-    let mut running = Running::start(stages);
+    let mut running = RunningRoles::start(stages);
     let mut announce = Some(announce);
     let ready = all_ready(&probes);
     tokio::pin!(ready);
@@ -129,29 +129,29 @@ pub async fn run(stages: Vec<Vec<Role>>, announce: impl FnOnce()) -> Result<(), 
                     announce();
                 }
             }
-            ended = running.ended() => {
+            ended = running.next_exit() => {
                 if let Err(error) = &ended.outcome {
                     tracing::error!(%error, "a part of this process failed");
                 }
                 failure = failure.and(ended.outcome);
-                if announce.is_some() || running.left(ended.stage) == 0 {
+                if announce.is_some() || running.remaining_in_stage(ended.stage) == 0 {
                     break;
                 }
             }
         }
     }
     tokio::select! {
-        left = leave(&mut running) => failure.and(left),
+        left = shut_down(&mut running) => failure.and(left),
         name = signals.next() => Err(Failure::Failed(format!("ended at once by a second signal ({name})"))),
     }
 }
 
-async fn leave(running: &mut Running) -> Result<(), Failure> {
+async fn shut_down(running: &mut RunningRoles) -> Result<(), Failure> {
     let mut failure = Ok(());
     for stage in 0..running.stops.len() {
         running.stops[stage].cancel();
-        while running.left(stage) > 0 {
-            let ended = running.ended().await;
+        while running.remaining_in_stage(stage) > 0 {
+            let ended = running.next_exit().await;
             failure = failure.and(ended.outcome);
         }
     }
@@ -159,16 +159,18 @@ async fn leave(running: &mut Running) -> Result<(), Failure> {
 }
 
 async fn all_ready(probes: &[Probe]) {
-    let mut patience = tokio::time::Instant::now() + IMPATIENCE;
+    let mut next_warning = tokio::time::Instant::now() + NOT_READY_WARN_INTERVAL;
     loop {
         let waiting = probes
             .iter()
-            .find_map(|probe| Some((&probe.name, probe.ask().err()?)));
-        let Some((name, why)) = waiting else { return };
-        if tokio::time::Instant::now() >= patience {
-            tracing::warn!(role = name, %why, "not ready yet");
-            patience += IMPATIENCE;
+            .find_map(|probe| Some((&probe.name, probe.check().err()?)));
+        let Some((name, reason)) = waiting else {
+            return;
+        };
+        if tokio::time::Instant::now() >= next_warning {
+            tracing::warn!(role = name, why = %reason, "not ready yet");
+            next_warning += NOT_READY_WARN_INTERVAL;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
 }

@@ -39,7 +39,7 @@ pub fn start_logs(logs: &Logs, command: &Command) {
         _ if command.is_node() => NODE_FILTER,
         _ => COMMAND_FILTER,
     };
-    let (filter, wrong) = match std::env::var("POSTROAD_LOG") {
+    let (filter, parse_error) = match std::env::var("POSTROAD_LOG") {
         Ok(text) => match EnvFilter::try_new(with_parts(&text)) {
             Ok(filter) => (filter, None),
             Err(error) => (EnvFilter::new(default), Some(error)),
@@ -66,7 +66,7 @@ pub fn start_logs(logs: &Logs, command: &Command) {
         }
     };
     log_bridge::install();
-    if let Some(error) = wrong {
+    if let Some(error) = parse_error {
         tracing::warn!(%error, "POSTROAD_LOG is not understood and not used; write it like info,delivery=debug");
     }
     log_panics();
@@ -115,7 +115,7 @@ fn log_panics() {
             thread = thread.name(),
             place,
             backtrace = %std::backtrace::Backtrace::capture(),
-            "panic, a bug in this program: {}", keys::hide(text)
+            "panic, a bug in this program: {}", keys::redact_keys(text)
         );
     }));
 }
@@ -160,9 +160,9 @@ fn start_at_zero(counters: &[Metric]) {
 
 /// The body of `/metrics`.
 pub fn render(handle: &PrometheusHandle) -> String {
-    count_process();
+    record_process_metrics();
     let mut text = handle.render();
-    let older = under_older_names(&text);
+    let older = legacy_gauge_aliases(&text);
     text.push_str(&older);
     if let Some(seconds) = cpu_seconds() {
         let (name, _, meaning) = CPU_SECONDS;
@@ -172,7 +172,7 @@ pub fn render(handle: &PrometheusHandle) -> String {
 }
 
 /// Copies of those gauges in `text` that have an older name.
-fn under_older_names(text: &str) -> String {
+fn legacy_gauge_aliases(text: &str) -> String {
     let mut copies = String::new();
     for (name, older) in OLDER_NAMES {
         let samples = text.lines().filter_map(|line| line.strip_prefix(*name));
@@ -188,9 +188,9 @@ fn under_older_names(text: &str) -> String {
 }
 
 /// What Linux says of this process, in the names that Prometheus clients share.
-fn count_process() {
+fn record_process_metrics() {
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
-    let resident = pages.as_deref().and_then(|text| number(text, 1));
+    let resident = pages.as_deref().and_then(|text| parse_field(text, 1));
     if let Some(pages) = resident {
         metrics::gauge!("process_resident_memory_bytes")
             .set((pages * rustix::param::page_size() as u64) as f64);
@@ -204,12 +204,12 @@ fn cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // After the command's name, which may hold anything: state, then numbers (proc(5)); times are the 12th and 13th.
     let rest = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
-    let (user, system) = (number(rest, 11)?, number(rest, 12)?);
+    let (user, system) = (parse_field(rest, 11)?, parse_field(rest, 12)?);
     let ticks = rustix::param::clock_ticks_per_second().max(1) as f64;
     Some((user + system) as f64 / ticks)
 }
 
-fn number(text: &str, position: usize) -> Option<u64> {
+fn parse_field(text: &str, position: usize) -> Option<u64> {
     text.split_ascii_whitespace().nth(position)?.parse().ok()
 }
 
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scrape_has_counters_at_zero_both_names_of_a_gauge_and_cpu_time_as_a_counter() {
+    fn scrape_has_zeroed_counters_gauge_aliases_and_cpu_counter() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let text = metrics::with_local_recorder(&recorder, || {
             start_at_zero(edge::COUNTERS);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_for_a_crate_holds_for_what_was_taken_out_of_it() {
+    fn log_filter_applies_to_split_out_crates() {
         let filter = |text| with_parts(text);
         assert_eq!(filter("info"), "info");
         assert_eq!(

@@ -19,7 +19,7 @@ pub fn runtime(is_queue_node: bool) -> std::io::Result<Runtime> {
 }
 
 /// Does work that may take seconds while another thread runs the other tasks, among which may be Raft's heartbeats.
-pub fn long<T>(work: impl FnOnce() -> T) -> T {
+pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),
@@ -33,11 +33,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn long_work_on_the_only_thread_holds_up_no_other_task() {
+    async fn blocking_work_does_not_stall_a_single_worker_runtime() {
         let task = tokio::spawn(async {
-            let (to, heard) = std::sync::mpsc::channel();
+            let (to, receiver) = std::sync::mpsc::channel();
             tokio::spawn(async move { to.send(()) });
-            long(|| heard.recv_timeout(Duration::from_secs(10)))
+            run_blocking(|| receiver.recv_timeout(Duration::from_secs(10)))
         });
         assert_eq!(task.await.unwrap(), Ok(()));
     }

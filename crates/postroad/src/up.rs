@@ -12,10 +12,10 @@ use resource::AuthUse;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::init::from_settings::Generated;
-use crate::declared::Declared;
+use crate::declared::CatalogReceiver;
 use crate::failure::Failure;
-use crate::first_start::{self, Node, Opened};
-use crate::retry::{Process, RetryTimes};
+use crate::first_start::{self, DataDir, Node};
+use crate::retry::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
 use crate::{console_command, declared, health, settings, shutdown, telemetry};
 
@@ -23,9 +23,9 @@ use crate::{console_command, declared, health, settings, shutdown, telemetry};
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Mail is accepted after this even when the queue has no leader yet: clients are told to come back, which is better than
 /// silence.
-const RECOVERY_PATIENCE: Duration = Duration::from_secs(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks meanwhile.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The roles of one process, ready to be given to [`shutdown::run`].
 pub struct Relay {
@@ -36,10 +36,10 @@ pub struct Relay {
     /// The queue clients of the edge and the delivery node.
     pub clients: [QueueClient; 2],
     /// Holds the lock on the data directory.
-    pub opened: Opened,
+    pub opened: DataDir,
     /// Where health and metrics are served.
     admin: Option<SocketAddr>,
-    declared: Declared,
+    declared: CatalogReceiver,
     resolver: dns::Resolver,
     local: LocalNodes,
 }
@@ -76,7 +76,7 @@ pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
         println!(
             "postroad accepts {} on {}; health and metrics: {}; data: {}; stop: Ctrl-C",
             accepted_mail(&relay.declared),
-            list(&relay.addresses),
+            format_addresses(&relay.addresses),
             relay
                 .admin
                 .map_or("off".into(), |address| format!("http://{address}")),
@@ -92,7 +92,7 @@ pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
 /// Starts the roles. `open` opens the data directory, after the settings have been checked.
 pub async fn start(
     settings: &settings::Up,
-    open: impl FnOnce() -> Result<Opened, Failure>,
+    open: impl FnOnce() -> Result<DataDir, Failure>,
     overrides: Overrides,
 ) -> Result<Relay, Failure> {
     let metrics =
@@ -105,7 +105,7 @@ pub async fn start(
     };
     let hostname = role::process_name(settings.mail.hostname.as_deref())?;
     let opened = open()?;
-    opened.follow();
+    opened.spawn_certificate_renewal();
     // Generating a certificate can take seconds. Do it before the queue answers commands.
     let (listen, tls, keep) = (
         settings.listen.clone(),
@@ -119,16 +119,16 @@ pub async fn start(
     for node in &opened.installation.nodes {
         let config = queue_config(settings, &opened, node, &local)?;
         let times = match &files {
-            Some((_, files)) => RetryTimes::Files(files.declared.clone()),
-            None => RetryTimes::Queue,
+            Some((_, files)) => QueueConfigSource::Files(files.declared.clone()),
+            None => QueueConfigSource::Queue,
         };
-        let process = Process {
+        let process = ProcessSettings {
             name: hostname.clone(),
             log_addresses: settings.logs.log_addresses,
         };
         queues.push(role::queue(config, process, times));
     }
-    until_led(&queues).await;
+    wait_for_leader(&queues).await;
     config.auth = AuthUse::Optional;
     config.tls_ca = settings.resolver.tls_ca.clone();
     role::set_client_addresses(&settings.clients, &mut config);
@@ -137,7 +137,7 @@ pub async fn start(
     let at_edge = match &files {
         Some((dir, files)) => {
             let role = proto::Role::Edge;
-            declared::of_files(dir, files.clone(), &queue, role, &stop_watching).await
+            declared::follow_files(dir, files.clone(), &queue, role, &stop_watching).await
         }
         None => declared::follow_queue(&queue, None, None, proto::Role::Edge, &stop_watching),
     };
@@ -166,7 +166,7 @@ pub async fn start(
     let (seal, role) = (Some(opened.seal_dir()), proto::Role::Delivery);
     let followed = match &files {
         Some((dir, files)) => {
-            declared::of_files(dir, files.clone(), &queue, role, &stop_watching).await
+            declared::follow_files(dir, files.clone(), &queue, role, &stop_watching).await
         }
         None => declared::follow_queue(&queue, None, seal, role, &stop_watching),
     };
@@ -187,7 +187,7 @@ pub async fn start(
     })
 }
 
-fn accepted_mail(declared: &Declared) -> String {
+fn accepted_mail(declared: &CatalogReceiver) -> String {
     match declared.borrow().as_ref() {
         Some(catalog) if !catalog.relays_nothing() => {
             let (inbound, networks) = catalog.counts();
@@ -202,19 +202,19 @@ fn accepted_mail(declared: &Declared) -> String {
 
 /// The queue needs a moment to recover and to elect. Who starts before it only logs that nobody is there; when it does
 /// not start at all, its role says why.
-async fn until_led(queues: &[Role]) {
-    let until = Instant::now() + RECOVERY_PATIENCE;
-    while Instant::now() < until && queues.iter().any(|queue| queue.probe.ask().is_err()) {
-        tokio::time::sleep(LOOK).await;
+async fn wait_for_leader(queues: &[Role]) {
+    let until = Instant::now() + RECOVERY_TIMEOUT;
+    while Instant::now() < until && queues.iter().any(|queue| queue.probe.check().is_err()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn list(addresses: &[SocketAddr]) -> String {
+fn format_addresses(addresses: &[SocketAddr]) -> String {
     let texts: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
     texts.join(", ")
 }
 
-fn load(opened: &Opened, name: &str) -> Result<Arc<NodeTls>, Failure> {
+fn load_tls(opened: &DataDir, name: &str) -> Result<Arc<NodeTls>, Failure> {
     let tls = NodeTls::load(&opened.pki_dir(name)).map_err(Failure::failed)?;
     let tls = Arc::new(tls);
     tls.follow();
@@ -223,21 +223,21 @@ fn load(opened: &Opened, name: &str) -> Result<Arc<NodeTls>, Failure> {
 
 /// A client of the queue in this process, with the certificate of `role`.
 pub fn client(
-    opened: &Opened,
+    opened: &DataDir,
     role: proto::Role,
     local: &LocalNodes,
 ) -> Result<QueueClient, Failure> {
     let config = ClientConfig {
         endpoints: opened.installation.nodes.iter().map(Node::client).collect(),
-        tls: load(opened, role.as_str())?,
+        tls: load_tls(opened, role.as_str())?,
         name: "up".into(),
     };
-    Ok(QueueClient::beside(config, local.clone()))
+    Ok(QueueClient::with_local_nodes(config, local.clone()))
 }
 
 fn queue_config(
     settings: &settings::Up,
-    opened: &Opened,
+    opened: &DataDir,
     node: &Node,
     local: &LocalNodes,
 ) -> Result<queue_node::Config, Failure> {
@@ -266,7 +266,7 @@ fn queue_config(
         initial_cluster: initial,
         initial_state: queue_node::InitialState::New,
         shards: installation.shards,
-        tls: load(opened, &format!("queue-{}", node.node))?,
+        tls: load_tls(opened, &format!("queue-{}", node.node))?,
         disk_bytes: role::disk_bytes(&settings.disk),
         disk_bytes_per_second: role::disk_bytes_per_second(&settings.disk),
         segment_bytes: role::segment_bytes(&settings.disk, SEGMENT_BYTES),

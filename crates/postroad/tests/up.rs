@@ -44,7 +44,7 @@ mod verified;
 mod version_4;
 mod world;
 
-use world::{Place, Sink, without_trace};
+use world::{Sink, TestEnv, without_trace};
 
 /// Lines that a careless relay changes, in a file with LF line ends.
 const MESSAGE: &[u8] =
@@ -57,15 +57,15 @@ fn with_crlf(text: &[u8]) -> Vec<u8> {
 }
 
 /// What `queue list` says.
-fn list(place: &Place, more: &[&str]) -> serde_json::Value {
+fn list(place: &TestEnv, more: &[&str]) -> serde_json::Value {
     let all = [&["queue", "list", "-o", "json"][..], more].concat();
-    let out = place.ask(&all);
+    let out = place.run(&all);
     assert!(out.status.success());
     serde_json::from_slice(&out.stdout).unwrap()
 }
 
 /// Of a message that is the only one: with room for it nothing is left, whatever else is asked for.
-fn only_what_was_not_shown_is_more(place: &Place) {
+fn assert_more_flag(place: &TestEnv) {
     let all = list(place, &["--limit", "1"]);
     assert_eq!(all["more"], false);
     let id = all["items"][0]["message"].as_str().unwrap();
@@ -78,9 +78,9 @@ fn only_what_was_not_shown_is_more(place: &Place) {
 }
 
 #[test]
-fn a_message_arrives_octet_for_octet_and_the_end_is_orderly() {
+fn message_arrives_unchanged_and_shutdown_is_graceful() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     let up = place.up(&[]);
     place.send(MESSAGE);
     assert_eq!(without_trace(&sink.next(), "Subject:"), with_crlf(MESSAGE));
@@ -93,7 +93,7 @@ fn a_message_arrives_octet_for_octet_and_the_end_is_orderly() {
         assert!(place.get("/metrics").contains(metric), "{metric}");
     }
     let status = || {
-        let out = place.ask(&["status", "-o", "json"]);
+        let out = place.run(&["status", "-o", "json"]);
         assert!(out.status.success());
         serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap()
     };
@@ -112,18 +112,18 @@ fn a_message_arrives_octet_for_octet_and_the_end_is_orderly() {
 
     assert!(up.stop().success());
     // Nobody is there any more, and a script can tell.
-    assert_eq!(place.ask(&["status"]).status.code(), Some(3));
+    assert_eq!(place.run(&["status"]).status.code(), Some(3));
 }
 
 #[test]
-fn what_waited_when_it_was_killed_is_delivered_once_after_the_restart() {
+fn queued_mail_is_delivered_once_after_kill_and_restart() {
     // The port is ours, but nobody answers at it yet.
     let port = free_port::free_port().unwrap();
-    let place = Place::new(port);
+    let place = TestEnv::new(port);
     let up = place.up(&["--replicas", "3"]);
     place.send(MESSAGE);
     let waits = |state: &str| {
-        let out = place.ask(&["queue", "summary", "-o", "json"]);
+        let out = place.run(&["queue", "summary", "-o", "json"]);
         let summary: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
         summary[state].as_u64().unwrap()
     };
@@ -141,15 +141,15 @@ fn what_waited_when_it_was_killed_is_delivered_once_after_the_restart() {
     while counted() != 1.0 {
         std::thread::sleep(Duration::from_millis(50));
     }
-    only_what_was_not_shown_is_more(&place);
-    let refused = place.ask(&["queue", "drop", "--all"]);
+    assert_more_flag(&place);
+    let refused = place.run(&["queue", "drop", "--all"]);
     assert_eq!(refused.status.code(), Some(2), "nobody said --yes");
     up.kill();
 
     let sink = Sink::on(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
     let up = place.up(&[]);
     assert_eq!(waits("messages"), 1);
-    assert!(place.ask(&["queue", "retry", "--all"]).status.success());
+    assert!(place.run(&["queue", "retry", "--all"]).status.success());
     assert_eq!(without_trace(&sink.next(), "Subject:"), with_crlf(MESSAGE));
     while waits("messages") > 0 {
         std::thread::sleep(Duration::from_millis(50));
@@ -159,7 +159,7 @@ fn what_waited_when_it_was_killed_is_delivered_once_after_the_restart() {
 }
 
 /// A mail server that answers MAIL with this line.
-fn refuses(line: &'static str) -> u16 {
+fn start_rejecting_server(line: &'static str) -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -168,8 +168,8 @@ fn refuses(line: &'static str) -> u16 {
             let mut reply = "220 next.example";
             while socket.write_all(format!("{reply}\r\n").as_bytes()).is_ok() {
                 reply = match lines.next() {
-                    Some(Ok(asked)) if asked.starts_with("MAIL") => line,
-                    Some(Ok(asked)) if asked != "QUIT" => "250 ok",
+                    Some(Ok(command)) if command.starts_with("MAIL") => line,
+                    Some(Ok(command)) if command != "QUIT" => "250 ok",
                     _ => break,
                 };
             }
@@ -180,10 +180,10 @@ fn refuses(line: &'static str) -> u16 {
 
 #[test]
 fn mail_waits_when_a_next_hop_refuses_the_relay_and_the_list_says_why() {
-    let place = Place::new(refuses("530 5.7.0 Authentication required"));
+    let place = TestEnv::new(start_rejecting_server("530 5.7.0 Authentication required"));
     let up = place.up(&[]);
     place.send(b"Subject: password\n\nNo umlaut.\n");
-    let listed = || String::from_utf8(place.ask(&["queue", "list"]).stdout).unwrap();
+    let listed = || String::from_utf8(place.run(&["queue", "list"]).stdout).unwrap();
     let until = Instant::now() + Duration::from_secs(60);
     while !listed().contains("530 5.7.0 Authentication required") {
         assert!(Instant::now() < until, "{}", listed());

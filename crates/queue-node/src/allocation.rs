@@ -19,16 +19,16 @@ use inquiry::Inquiries;
 /// Events that wait for the task. Beyond them no stream is read.
 const EVENTS_WAITING_MAX: usize = 1024;
 /// After a run the task rests this many times as long as the run took: thousands of sites take a third of a core at most.
-const REST: u32 = 2;
+const SLEEP_FACTOR: u32 = 2;
 /// The longest rest: rates catch up for no longer.
-const REST_MAX: Duration = Duration::from_millis(40);
+const MAX_SLEEP: Duration = Duration::from_millis(40);
 
 /// Where a node's answers go.
-pub(crate) type Answers = mpsc::Sender<Result<v1::ShareAnswer, Status>>;
+pub(crate) type ShareResponseSender = mpsc::Sender<Result<v1::ShareAnswer, Status>>;
 
 /// What the services tell the task.
 pub(crate) enum Event {
-    Connected(StreamId, Answers),
+    Connected(StreamId, ShareResponseSender),
     Report(StreamId, v1::ShareReport),
     Disconnected(StreamId),
     /// A provider and a tenant; the answer says whether replies had paused them.
@@ -40,7 +40,7 @@ pub(crate) enum Event {
 struct Term {
     number: u64,
     allocator: Allocator,
-    streams: BTreeMap<StreamId, Answers>,
+    streams: BTreeMap<StreamId, ShareResponseSender>,
     inquiries: Inquiries,
 }
 
@@ -73,11 +73,11 @@ async fn run(
     let (mut term, mut wake): (Option<Term>, Option<Instant>) = (None, None);
     let mut batch = Vec::new();
     loop {
-        let mut is_declared_anew = false;
+        let mut config_changed = false;
         let until = wake.unwrap_or_else(Instant::now).into();
         tokio::select! {
             count = events.recv_many(&mut batch, EVENTS_WAITING_MAX) => if count == 0 { return },
-            Ok(()) = revision.changed() => is_declared_anew = true,
+            Ok(()) = revision.changed() => config_changed = true,
             Ok(()) = leads.changed() => {}
             () = tokio::time::sleep_until(until), if wake.is_some() => {}
         }
@@ -97,7 +97,7 @@ async fn run(
                 streams: BTreeMap::new(),
                 inquiries: Inquiries::default(),
             });
-            is_declared_anew = true;
+            config_changed = true;
         }
         let (Some(term), Some(lead)) = (&mut term, lead) else {
             // A question that is dropped is answered with the leader's address by its service.
@@ -109,20 +109,23 @@ async fn run(
             wake = None;
             continue;
         };
-        if is_declared_anew {
-            term.allocator.set_pauses(documents.read(pauses::kept));
+        if config_changed {
+            term.allocator
+                .set_pauses(documents.read(pauses::stored_pauses));
         }
-        batch.drain(..).for_each(|event| term.take(event, now));
+        batch
+            .drain(..)
+            .for_each(|event| term.handle_event(event, now));
         let is_confirmed = lead.confirmed.is_some_and(|at| now < at + CONFIRMED_FOR);
         wake = term.run(is_confirmed, now);
-        let rest = (now.elapsed() * REST).min(REST_MAX);
+        let rest = (now.elapsed() * SLEEP_FACTOR).min(MAX_SLEEP);
         if rest >= Duration::from_millis(1) {
             tokio::time::sleep(rest).await;
         }
     }
 }
 
-fn redirect(answers: &Answers, not_leader: v1::NotLeader) {
+fn redirect(answers: &ShareResponseSender, not_leader: v1::NotLeader) {
     let _ = answers.try_send(Ok(v1::ShareAnswer {
         not_leader: Some(not_leader),
         ..Default::default()
@@ -130,12 +133,12 @@ fn redirect(answers: &Answers, not_leader: v1::NotLeader) {
 }
 
 impl Term {
-    fn take(&mut self, event: Event, now: Instant) {
+    fn handle_event(&mut self, event: Event, now: Instant) {
         match event {
             Event::Connected(stream, answers) => drop(self.streams.insert(stream, answers)),
             Event::Report(stream, mut report) if self.streams.contains_key(&stream) => {
                 for explanation in std::mem::take(&mut report.explanations) {
-                    self.inquiries.heard(explanation);
+                    self.inquiries.add_explanation(explanation);
                 }
                 self.allocator.report(stream, report, now);
             }
@@ -146,7 +149,7 @@ impl Term {
                 let _ = answer.send(self.allocator.resume(&provider, &tenant, now));
             }
             Event::Why(request, answer) => {
-                let ask = |question: &v1::WhyQuestion| self.allocator.ask(question);
+                let ask = |question: &v1::WhyQuestion| self.allocator.broadcast_question(question);
                 self.inquiries.begin(request, ask, answer, now);
             }
         }

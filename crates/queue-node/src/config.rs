@@ -49,7 +49,7 @@ impl Retention {
 }
 
 /// Longest name of a machine, octets: that of a host or a Kubernetes node.
-const MACHINE_OCTETS_MAX: usize = 253;
+const MACHINE_BYTES_MAX: usize = 253;
 
 /// The settings of a queue node.
 #[derive(Clone)]
@@ -187,9 +187,9 @@ impl Config {
                 self.node
             ));
         }
-        if self.machine.len() > MACHINE_OCTETS_MAX {
+        if self.machine.len() > MACHINE_BYTES_MAX {
             return setting(format!(
-                "--machine has {} octets: give a name of at most {MACHINE_OCTETS_MAX}",
+                "--machine has {} octets: give a name of at most {MACHINE_BYTES_MAX}",
                 self.machine.len()
             ));
         }

@@ -13,13 +13,13 @@ use tokio::sync::watch;
 use replica::wire::config::{audience_to_wire, document_to_wire};
 
 /// Octets of a frame's documents: far below what a message may have, and the lock is free again after a few hundred µs.
-const PAGE_OCTETS: usize = 256 << 10;
+const PAGE_BYTES: usize = 256 << 10;
 /// Changes that one page looks at.
 const PAGE_CHANGES: usize = 2_000;
 /// Rejections that a node may tell of, and that are kept of it: the first ones say what is wrong.
 const REJECTED_MAX: usize = 100;
 /// Octets of a rejection's text that are kept.
-const REJECTED_OCTETS_MAX: usize = 512;
+const REJECTED_BYTES_MAX: usize = 512;
 /// Documents in one answer to a question for the list.
 const LISTED_MAX: usize = 1_000;
 
@@ -34,11 +34,11 @@ struct Inner {
     /// The revision, while open.
     open: watch::Sender<Option<u64>>,
     /// By role and name. Gone with the leader: nodes say it again to the next one.
-    nodes: Mutex<BTreeMap<(&'static str, String), Watching>>,
+    nodes: Mutex<BTreeMap<(&'static str, String), Watcher>>,
 }
 
 #[derive(Default)]
-struct Watching {
+struct Watcher {
     streams: usize,
     ack: v1::AckConfigRequest,
 }
@@ -54,12 +54,12 @@ pub struct Page {
 }
 
 /// A node that watches; not any more when dropped.
-pub struct Listed {
+pub struct WatcherGuard {
     config_broadcaster: ConfigBroadcaster,
     key: (&'static str, String),
 }
 
-impl Drop for Listed {
+impl Drop for WatcherGuard {
     fn drop(&mut self) {
         let mut nodes = self.config_broadcaster.nodes();
         if let Some(node) = nodes.get_mut(&self.key) {
@@ -124,7 +124,7 @@ impl ConfigBroadcaster {
         self.inner.open.subscribe()
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), Watching>> {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), Watcher>> {
         self.inner
             .nodes
             .lock()
@@ -141,10 +141,10 @@ impl ConfigBroadcaster {
     }
 
     /// A node watches from now on.
-    pub fn list(&self, role: Role, name: &str) -> Listed {
+    pub fn register_watcher(&self, role: Role, name: &str) -> WatcherGuard {
         let key = (role.as_str(), name.to_owned());
         self.nodes().entry(key.clone()).or_default().streams += 1;
-        Listed {
+        WatcherGuard {
             config_broadcaster: self.clone(),
             key,
         }
@@ -153,14 +153,14 @@ impl ConfigBroadcaster {
     /// A node says what is in effect there; `false`: none of that name watches here.
     pub fn acknowledge(&self, role: Role, mut ack: v1::AckConfigRequest) -> bool {
         ack.rejected.truncate(REJECTED_MAX);
-        let cut = ack.files.floor_char_boundary(REJECTED_OCTETS_MAX);
+        let cut = ack.files.floor_char_boundary(REJECTED_BYTES_MAX);
         ack.files.truncate(cut);
         for rejected in &mut ack.rejected {
-            let cut = rejected.text.floor_char_boundary(REJECTED_OCTETS_MAX);
+            let cut = rejected.text.floor_char_boundary(REJECTED_BYTES_MAX);
             rejected.text.truncate(cut);
             let cut = rejected
                 .key
-                .floor_char_boundary(queue::config::KEY_OCTETS_MAX);
+                .floor_char_boundary(queue::config::KEY_BYTES_MAX);
             rejected.key.truncate(cut);
         }
         match self.nodes().get_mut(&(role.as_str(), ack.name.clone())) {
@@ -174,29 +174,29 @@ impl ConfigBroadcaster {
 
     /// Where one who has all of revision `from` begins, and whether he gets all.
     pub fn begin(&self, from: u64) -> (Cursor, bool) {
-        self.read(|all| all.begin(from))
+        self.read(|all| all.start_watch(from))
     }
 
     /// What is to be told to a role behind a cursor. `None`: some of it is forgotten, and he has to begin again.
-    pub fn page(&self, behind: &Cursor, role: Role, whole: bool) -> Option<Page> {
+    pub fn page(&self, after: &Cursor, role: Role, whole: bool) -> Option<Page> {
         self.read(|all| {
-            if all.lost(behind) {
+            if all.is_cursor_expired(after) {
                 return None;
             }
             let mut page = Page {
                 events: Vec::new(),
-                cursor: behind.clone(),
+                cursor: after.clone(),
                 end: None,
             };
-            let mut octets = 0;
-            for (n, (cursor, change)) in all.changes(behind).enumerate() {
-                if octets >= PAGE_OCTETS || n == PAGE_CHANGES {
+            let mut bytes = 0;
+            for (n, (cursor, change)) in all.changes(after).enumerate() {
+                if bytes >= PAGE_BYTES || n == PAGE_CHANGES {
                     return Some(page);
                 }
                 page.cursor = cursor;
                 let what = match change {
-                    Change::Upsert(held) if reaches(held.document.audience, role) => {
-                        octets += held.document.key.len() + held.document.body.len();
+                    Change::Upsert(held) if is_visible_to(held.document.audience, role) => {
+                        bytes += held.document.key.len() + held.document.body.len();
                         v1::config_event::What::Upsert(document_to_wire(&held.document))
                     }
                     // It may have been his before.
@@ -242,12 +242,12 @@ impl ConfigBroadcaster {
                 revision: writer.revision,
                 documents: counts.get(&**name).copied().unwrap_or(0),
             });
-            let behind = (
+            let after = (
                 std::ops::Bound::Excluded(ask.after.as_str()),
                 std::ops::Bound::Unbounded,
             );
             let limit = (ask.limit as usize).min(LISTED_MAX);
-            let mut rest = all.documents().range::<str, _>(behind);
+            let mut rest = all.documents().range::<str, _>(after);
             let documents = rest.by_ref().take(limit).map(|(key, held)| {
                 let document = &held.document;
                 v1::ConfigListed {
@@ -274,7 +274,7 @@ impl ConfigBroadcaster {
 }
 
 /// Whether a role gets a document. What is for delivery nodes is secret, also from those who wrote it.
-fn reaches(audience: Audience, role: Role) -> bool {
+fn is_visible_to(audience: Audience, role: Role) -> bool {
     match audience {
         Audience::All => true,
         Audience::Delivery => role == Role::Delivery,
@@ -322,7 +322,7 @@ mod tests {
             .unwrap();
     }
 
-    fn told(config_broadcaster: &ConfigBroadcaster, role: Role, from: u64) -> Vec<String> {
+    fn events_for(config_broadcaster: &ConfigBroadcaster, role: Role, from: u64) -> Vec<String> {
         let (cursor, whole) = config_broadcaster.begin(from);
         let page = config_broadcaster.page(&cursor, role, whole).unwrap();
         let what = page.events.into_iter().filter_map(|event| event.what);
@@ -335,26 +335,35 @@ mod tests {
     }
 
     #[test]
-    fn each_role_gets_what_is_for_it_and_secrets_go_to_delivery_nodes_only() {
+    fn documents_are_filtered_by_role() {
         use Audience::*;
         let config_broadcaster =
             config_broadcaster(&[("all", All), ("dkim", Delivery), ("e", Edge), ("q", Queue)]);
-        assert_eq!(told(&config_broadcaster, Role::Edge, 0), ["+all", "+e"]);
         assert_eq!(
-            told(&config_broadcaster, Role::Delivery, 0),
+            events_for(&config_broadcaster, Role::Edge, 0),
+            ["+all", "+e"]
+        );
+        assert_eq!(
+            events_for(&config_broadcaster, Role::Delivery, 0),
             ["+all", "+dkim"]
         );
-        assert_eq!(told(&config_broadcaster, Role::Queue, 0), ["+all", "+q"]);
+        assert_eq!(
+            events_for(&config_broadcaster, Role::Queue, 0),
+            ["+all", "+q"]
+        );
         for person in [Role::Operator, Role::Admin] {
-            assert_eq!(told(&config_broadcaster, person, 0), ["+all", "+e", "+q"]);
+            assert_eq!(
+                events_for(&config_broadcaster, person, 0),
+                ["+all", "+e", "+q"]
+            );
         }
         put(&config_broadcaster, 2, 1, &[("all", Delivery)]);
         assert_eq!(
-            told(&config_broadcaster, Role::Edge, 1),
+            events_for(&config_broadcaster, Role::Edge, 1),
             ["-all"],
             "it is not his any more"
         );
-        assert_eq!(told(&config_broadcaster, Role::Edge, 0), ["+e"]);
+        assert_eq!(events_for(&config_broadcaster, Role::Edge, 0), ["+e"]);
     }
 
     #[test]
@@ -375,8 +384,8 @@ mod tests {
             "it does not watch"
         );
         let (first, second) = (
-            config_broadcaster.list(Role::Edge, "e1"),
-            config_broadcaster.list(Role::Edge, "e1"),
+            config_broadcaster.register_watcher(Role::Edge, "e1"),
+            config_broadcaster.register_watcher(Role::Edge, "e1"),
         );
         assert!(config_broadcaster.acknowledge(Role::Edge, ack(1)));
         assert!(

@@ -10,17 +10,17 @@ use std::collections::BTreeMap;
 const ENTRIES_MAX: usize = 64;
 
 /// Of each group, the newest that are told to the others again and again: frames may be lost.
-const TOLD_MAX: usize = 8;
+const GOSSIP_MAX: usize = 8;
 
 /// 16 octets.
-type Octets = [u8; 16];
+type DigestBytes = [u8; 16];
 
 /// What is known of one group, by index of the entry and node.
-type Known = BTreeMap<u64, BTreeMap<u64, Octets>>;
+type GroupDigests = BTreeMap<u64, BTreeMap<u64, DigestBytes>>;
 
 /// What a comparison comes to.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Judgement {
+pub enum DigestComparison {
     /// Nothing is wrong, or too few have said something.
     Fine,
     /// This replica differs from a majority that agrees.
@@ -47,27 +47,27 @@ pub enum Judgement {
 /// All of them.
 #[derive(Debug, Default)]
 pub struct Digests {
-    groups: BTreeMap<u32, Known>,
+    groups: BTreeMap<u32, GroupDigests>,
 }
 
 impl Digests {
     /// `node` found `digest` at the entry `index` of a group. `own`: this node. What that means for it.
-    pub fn found(
+    pub fn record(
         &mut self,
         own: u64,
         voters: &[u64],
         (group, index): (u32, u64),
         node: u64,
-        digest: Octets,
-    ) -> Judgement {
+        digest: DigestBytes,
+    ) -> DigestComparison {
         let known = self.groups.entry(group).or_default();
         let before = known.entry(index).or_default().insert(node, digest);
         while known.len() > ENTRIES_MAX {
             known.pop_first();
         }
         match known.get(&index) {
-            Some(at) if before != Some(digest) => judge(own, voters, index, node, at),
-            _ => Judgement::Fine,
+            Some(at) if before != Some(digest) => compare(own, voters, index, node, at),
+            _ => DigestComparison::Fine,
         }
     }
 
@@ -77,12 +77,12 @@ impl Digests {
     }
 
     /// What this node tells the others.
-    pub fn own(&self, own: u64) -> Vec<(u32, u64, Octets)> {
-        let of_group = |(group, known): (&u32, &Known)| {
+    pub fn own(&self, own: u64) -> Vec<(u32, u64, DigestBytes)> {
+        let of_group = |(group, known): (&u32, &GroupDigests)| {
             let newest = known.iter().rev();
             let own = newest.filter_map(move |(index, at)| Some((*index, *at.get(&own)?)));
             let group = *group;
-            own.take(TOLD_MAX)
+            own.take(GOSSIP_MAX)
                 .map(move |(index, digest)| (group, index, digest))
                 .collect::<Vec<_>>()
         };
@@ -90,32 +90,37 @@ impl Digests {
     }
 }
 
-fn judge(own: u64, voters: &[u64], index: u64, node: u64, at: &BTreeMap<u64, Octets>) -> Judgement {
-    let mut counts: BTreeMap<Octets, Vec<u64>> = BTreeMap::new();
+fn compare(
+    own: u64,
+    voters: &[u64],
+    index: u64,
+    node: u64,
+    at: &BTreeMap<u64, DigestBytes>,
+) -> DigestComparison {
+    let mut counts: BTreeMap<DigestBytes, Vec<u64>> = BTreeMap::new();
     for (voter, digest) in at.iter().filter(|(node, _)| voters.contains(node)) {
         counts.entry(*digest).or_default().push(*voter);
     }
     let all_agree = at.values().all(|digest| Some(digest) == at.get(&node));
     if all_agree {
-        return Judgement::Fine;
+        return DigestComparison::Fine;
     }
     let majority = counts
         .into_iter()
         .find(|(_, nodes)| nodes.len() > voters.len() / 2);
     match (majority, at.get(&own)) {
         (Some((digest, with)), Some(mine)) if *mine != digest => {
-            Judgement::OwnDiffers { index, with }
+            DigestComparison::OwnDiffers { index, with }
         }
         (Some((digest, _)), _) => {
             let other = at.iter().find(|(_, found)| **found != digest);
-            other.map_or(Judgement::Fine, |(node, _)| Judgement::OtherDiffers {
-                index,
-                node: *node,
+            other.map_or(DigestComparison::Fine, |(node, _)| {
+                DigestComparison::OtherDiffers { index, node: *node }
             })
         }
         // Somebody has not spoken yet, and would decide it.
-        (None, _) if voters.iter().any(|voter| !at.contains_key(voter)) => Judgement::Fine,
-        (None, _) => Judgement::Split { index },
+        (None, _) if voters.iter().any(|voter| !at.contains_key(voter)) => DigestComparison::Fine,
+        (None, _) => DigestComparison::Split { index },
     }
 }
 
@@ -123,54 +128,62 @@ fn judge(own: u64, voters: &[u64], index: u64, node: u64, at: &BTreeMap<u64, Oct
 mod tests {
     use super::*;
 
-    const A: Octets = [1; 16];
-    const B: Octets = [2; 16];
-    const C: Octets = [3; 16];
+    const A: DigestBytes = [1; 16];
+    const B: DigestBytes = [2; 16];
+    const C: DigestBytes = [3; 16];
 
     /// What node 1 of three concludes from each finding in turn.
-    fn conclude(found: &[(u64, Octets)]) -> Vec<Judgement> {
+    fn conclude(found: &[(u64, DigestBytes)]) -> Vec<DigestComparison> {
         let mut digests = Digests::default();
         let each = found
             .iter()
-            .map(|(node, digest)| digests.found(1, &[1, 2, 3], (4, 9), *node, *digest));
+            .map(|(node, digest)| digests.record(1, &[1, 2, 3], (4, 9), *node, *digest));
         each.collect()
     }
 
     #[test]
-    fn the_one_that_differs_from_two_that_agree_is_wrong() {
-        let differs = Judgement::OwnDiffers {
+    fn minority_replica_is_flagged() {
+        let differs = DigestComparison::OwnDiffers {
             index: 9,
             with: vec![2, 3],
         };
         assert_eq!(
             conclude(&[(1, A), (2, B), (3, B), (3, B)]),
-            [Judgement::Fine, Judgement::Fine, differs, Judgement::Fine]
+            [
+                DigestComparison::Fine,
+                DigestComparison::Fine,
+                differs,
+                DigestComparison::Fine
+            ]
         );
-        let other = Judgement::OtherDiffers { index: 9, node: 3 };
+        let other = DigestComparison::OtherDiffers { index: 9, node: 3 };
         assert_eq!(conclude(&[(3, B), (2, A), (1, A)]).pop(), Some(other));
     }
 
     #[test]
     fn nobody_stops_when_no_majority_agrees() {
-        let split = Judgement::Split { index: 9 };
+        let split = DigestComparison::Split { index: 9 };
         assert_eq!(conclude(&[(1, A), (2, B), (3, C)]).pop(), Some(split));
         assert_eq!(
             conclude(&[(1, A), (2, A), (3, A)]).pop(),
-            Some(Judgement::Fine)
+            Some(DigestComparison::Fine)
         );
     }
 
     #[test]
     fn a_node_that_does_not_vote_decides_nothing_and_memory_is_bounded() {
         let mut digests = Digests::default();
-        digests.found(1, &[1], (4, 9), 1, A);
-        let learner = digests.found(1, &[1], (4, 9), 7, B);
-        assert_eq!(learner, Judgement::OtherDiffers { index: 9, node: 7 });
+        digests.record(1, &[1], (4, 9), 1, A);
+        let learner = digests.record(1, &[1], (4, 9), 7, B);
+        assert_eq!(
+            learner,
+            DigestComparison::OtherDiffers { index: 9, node: 7 }
+        );
         for index in 0..1000 {
-            digests.found(1, &[1], (4, index), 1, A);
+            digests.record(1, &[1], (4, index), 1, A);
         }
         assert_eq!(digests.groups[&4].len(), ENTRIES_MAX);
-        assert_eq!(digests.own(1).len(), TOLD_MAX);
+        assert_eq!(digests.own(1).len(), GOSSIP_MAX);
         assert_eq!(digests.own(1)[0], (4, 999, A));
         digests.forget(4);
         assert!(digests.own(1).is_empty());

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use proto::v1;
 use tokio::sync::watch;
 
-use crate::digests::{Digests, Judgement};
+use crate::digests::{DigestComparison, Digests};
 
 mod lead;
 mod versions;
 
 /// A node that was heard of within this time is up: its stream of small messages says something each second.
-const HEARD_LATELY: std::time::Duration = std::time::Duration::from_secs(3);
+const LIVENESS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Shared by all threads of a node.
 #[derive(Clone)]
@@ -133,7 +133,7 @@ impl Directory {
     }
 
     /// What another node says that it leads: the way in which a node hears of groups that it holds no replica of.
-    pub fn hear_leads(&self, node: u64, leads: &[v1::GroupLead]) {
+    pub fn record_peer_leads(&self, node: u64, leads: &[v1::GroupLead]) {
         let changed = self.write(|i| {
             let mut changed = false;
             for lead in leads {
@@ -233,7 +233,7 @@ impl Directory {
     }
 
     /// What a peer's frame said of its node.
-    pub fn heard(&self, node: u64, wall_ms: u64, full: bool, now: Instant) -> bool {
+    pub fn record_peer_status(&self, node: u64, wall_ms: u64, full: bool, now: Instant) -> bool {
         self.write(|i| {
             let info = i.nodes.entry(node).or_default();
             info.wall = Some((wall_ms, now));
@@ -242,13 +242,13 @@ impl Directory {
     }
 
     /// What a peer's frame said of its program. 0 on the wire stands for the first version.
-    pub fn heard_state_machine(&self, node: u64, version: u32) {
+    pub fn record_state_machine_version(&self, node: u64, version: u32) {
         self.write(|i| i.nodes.entry(node).or_default().state_machine = version.max(1));
     }
 
     /// The newest version of the state machine that this program says it knows.
     pub fn set_own_state_machine(&self, version: u32) {
-        self.heard_state_machine(self.own(), version);
+        self.record_state_machine_version(self.own(), version);
     }
 
     /// See [`Directory::set_own_state_machine`].
@@ -258,7 +258,7 @@ impl Directory {
 
     /// The newest version of the state machine that the program of every voter of a group knows; 1 while one of them was
     /// not heard of.
-    pub fn members_know(&self, group: u32) -> u32 {
+    pub fn min_voter_version(&self, group: u32) -> u32 {
         self.read(|i| {
             let voters = i.voters.get(&group).map(Vec::as_slice).unwrap_or_default();
             let known = voters
@@ -269,12 +269,19 @@ impl Directory {
     }
 
     /// `node` digested rows at an entry of a group: what that means for this node.
-    pub fn digested(&self, group: u32, index: u64, node: u64, digest: [u8; 16]) -> Judgement {
+    pub fn record_digest(
+        &self,
+        group: u32,
+        index: u64,
+        node: u64,
+        digest: [u8; 16],
+    ) -> DigestComparison {
         self.write(|i| {
             let Some(voters) = i.voters.get(&group) else {
-                return Judgement::Fine; // This node has no replica of it to compare.
+                return DigestComparison::Fine; // This node has no replica of it to compare.
             };
-            i.digests.found(i.own, voters, (group, index), node, digest)
+            i.digests
+                .record(i.own, voters, (group, index), node, digest)
         })
     }
 
@@ -319,14 +326,14 @@ impl Directory {
     }
 
     /// The other voters' wall clocks, carried forward to `now`, in milliseconds since the epoch.
-    pub fn walls(&self, group: u32, now: Instant) -> Vec<u64> {
+    pub fn peer_wall_clocks(&self, group: u32, now: Instant) -> Vec<u64> {
         self.read(|i| {
             let voters = i.voters.get(&group).map(Vec::as_slice).unwrap_or_default();
             let others = voters.iter().filter(|n| **n != i.own);
             others
                 .filter_map(|n| i.nodes.get(n)?.wall)
                 // A node that has died says nothing of the time any more.
-                .filter(|(_, at)| now.saturating_duration_since(*at) < HEARD_LATELY)
+                .filter(|(_, at)| now.saturating_duration_since(*at) < LIVENESS_TIMEOUT)
                 .map(|(ms, at)| ms + now.saturating_duration_since(at).as_millis() as u64)
                 .collect()
         })
@@ -344,7 +351,7 @@ impl Directory {
 
     /// Publishes the topology anew; called on changes and every five seconds.
     pub fn publish(&self) {
-        let allowed = self.allowed();
+        let allowed = self.allowed_version();
         let (groups, nodes, time) = self.read(|i| {
             let address = |n: u64| {
                 i.nodes
@@ -404,13 +411,13 @@ mod tests {
     }
 
     #[test]
-    fn one_full_disk_of_three_is_no_reason_to_refuse_two_are() {
+    fn majority_full_needs_two_of_three() {
         let d = three();
         d.set_own_full(true);
         assert!(!d.majority_full(1));
-        d.heard(2, 0, true, Instant::now());
+        d.record_peer_status(2, 0, true, Instant::now());
         assert!(d.majority_full(1));
-        d.heard(2, 0, false, Instant::now());
+        d.record_peer_status(2, 0, false, Instant::now());
         assert!(!d.majority_full(1));
     }
 
@@ -426,12 +433,12 @@ mod tests {
     }
 
     #[test]
-    fn what_another_node_leads_is_heard_unless_it_is_old_news() {
+    fn peer_leadership_with_stale_term_is_ignored() {
         let d = three();
         let lead = |term| [v1::GroupLead { group: 3, term }];
-        d.hear_leads(2, &lead(5));
+        d.record_peer_leads(2, &lead(5));
         assert_eq!(d.leader_of(3), 2);
-        d.hear_leads(1, &lead(4));
+        d.record_peer_leads(1, &lead(4));
         d.set_leader(3, 4, 1);
         assert_eq!(d.leader_of(3), 2);
         d.set_leader(3, 6, 1);
@@ -439,31 +446,31 @@ mod tests {
             d.watch_leads().borrow().as_slice(),
             [v1::GroupLead { group: 3, term: 6 }]
         );
-        d.hear_leads(3, &lead(7));
+        d.record_peer_leads(3, &lead(7));
         assert!(d.watch_leads().borrow().is_empty());
     }
 
     #[test]
-    fn the_oldest_program_among_the_voters_counts_and_silence_is_old() {
+    fn group_version_is_minimum_across_voters() {
         let d = three();
         d.set_own_state_machine(3);
-        d.heard_state_machine(2, 3);
-        assert_eq!(d.members_know(1), 1, "node 3 was not heard of");
-        d.heard_state_machine(3, 2);
-        d.heard_state_machine(9, 0);
-        assert_eq!(d.members_know(1), 2);
-        d.heard_state_machine(3, 3);
-        assert_eq!(d.members_know(1), 3);
+        d.record_state_machine_version(2, 3);
+        assert_eq!(d.min_voter_version(1), 1, "node 3 was not heard of");
+        d.record_state_machine_version(3, 2);
+        d.record_state_machine_version(9, 0);
+        assert_eq!(d.min_voter_version(1), 2);
+        d.record_state_machine_version(3, 3);
+        assert_eq!(d.min_voter_version(1), 3);
     }
 
     #[test]
-    fn walls_are_the_others_and_run_on() {
+    fn peer_wall_clocks_are_extrapolated() {
         let d = three();
         let t0 = Instant::now();
-        d.heard(2, 1_000, false, t0);
-        d.heard(9, 5_000, false, t0);
+        d.record_peer_status(2, 1_000, false, t0);
+        d.record_peer_status(9, 5_000, false, t0);
         assert_eq!(
-            d.walls(1, t0 + std::time::Duration::from_millis(20)),
+            d.peer_wall_clocks(1, t0 + std::time::Duration::from_millis(20)),
             vec![1_020]
         );
     }

@@ -13,14 +13,14 @@ mod asked;
 mod records;
 mod reply;
 
-pub use asked::{MembersCall, PutCall, Question, UpgradeAsked};
+pub use asked::{MembersCall, PutCall, ShardRequest, UpgradeCommand};
 pub use records::{RecordClock, RecordsCall, RecordsChanged};
 pub use reply::{AppendReply, SettleReply};
 
 use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
-use leader::{AppendKind, Failure, GroupOrder, Outgoing, StreamId, Ticket, Unreadable};
+use leader::{AppendKind, GroupOrder, Outgoing, ProposalFailure, StreamId, Ticket, UnreadableBody};
 use proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
@@ -28,7 +28,7 @@ use crate::mailbox::Mailbox;
 
 /// Why a snapshot was not installed. The state is the old one; the replica node opens again with it.
 #[derive(Debug, thiserror::Error)]
-pub enum InstallFailed {
+pub enum InstallError {
     /// The staged file cannot be read, or is not what was staged.
     #[error("the staged snapshot cannot be read: {0}")]
     Staged(#[from] std::io::Error),
@@ -48,7 +48,7 @@ pub struct AppendCall {
     /// Which shard.
     pub shard: u32,
     /// What.
-    pub what: AppendKind,
+    pub kind: AppendKind,
     /// Whom to tell.
     pub reply: AppendReply,
 }
@@ -96,7 +96,7 @@ pub enum StateEvent {
         /// Which.
         ticket: Ticket,
         /// Why.
-        why: Failure,
+        reason: ProposalFailure,
     },
     /// This node's part in a group changed.
     Role {
@@ -123,13 +123,13 @@ pub enum StateEvent {
     /// From a Lease stream.
     Lease(StreamId, LeaseCall),
     /// From Admin and Fetch.
-    Ask(Question),
+    Ask(ShardRequest),
     /// From the Records service, for a group.
     Records(u32, RecordsCall),
     /// A header block that a report needs was read; the work that waited for it goes on.
-    HeaderRead(leader::Pending, Bytes),
+    HeaderRead(leader::PendingHeaderRead, Bytes),
     /// From a Lease stream's reader.
-    Unreadable(Unreadable),
+    Unreadable(UnreadableBody),
     /// Where the groups shall be.
     Orders(Vec<GroupOrder>),
     /// The Raft thread has let a replica go.
@@ -145,7 +145,7 @@ pub enum StateEvent {
         group: u32,
     },
     /// What a node said to the control group's leader.
-    Heard {
+    NodeReport {
         /// Which.
         node: u64,
         /// An error text: it was not reached.
@@ -162,7 +162,7 @@ pub enum StateEvent {
     /// The collector copied bodies, durably: their rows are to be moved, and soon flushed when room is short.
     Moved {
         /// What was copied.
-        moves: replica::collect::Moves,
+        moves: replica::collect::MoveBatch,
         /// The disk is pressed.
         hurry: bool,
     },
@@ -176,7 +176,7 @@ pub enum StateEvent {
         reply: oneshot::Sender<Option<(u32, wal::Location)>>,
     },
     /// A damaged body was written again, durably.
-    Mended {
+    BodyRepaired {
         /// Of which replica, as the log calls it.
         replica: u32,
         /// Raft index.
@@ -196,7 +196,7 @@ pub enum StateEvent {
         work: SnapshotWork,
     },
     /// A flush of the state ended.
-    Flushed(Result<replica::state::Flushed, replica::state::StoreError>),
+    Flushed(Result<replica::state::CompletedFlush, replica::state::StoreError>),
     /// Flush and end.
     Stop,
 }
@@ -209,11 +209,11 @@ pub enum SnapshotWork {
         to: u64,
     },
     /// Install what is staged, once everything before is applied.
-    Install(replica::node::Made),
+    Install(replica::node::SnapshotMeta),
     /// That ended.
     Installed(
-        replica::node::Made,
-        Box<Result<replica::state::Switched, InstallFailed>>,
+        replica::node::SnapshotMeta,
+        Box<Result<replica::state::CompletedImport, InstallError>>,
     ),
 }
 
@@ -238,7 +238,7 @@ pub enum RaftEvent {
         replies: Vec<(Ticket, AppendReply)>,
     },
     /// From the log thread, in order.
-    Persisted(Vec<wal::Written>),
+    Persisted(Vec<wal::CompletedWrite>),
     /// Entries that the log has and the cache had not.
     Fetched {
         /// Which group.
@@ -319,14 +319,14 @@ pub enum LogEvent {
     /// The state as of its last durable flush.
     Durable {
         /// What lives in each segment.
-        live: std::collections::BTreeMap<u64, replica::state::SegmentLive>,
+        live: std::collections::BTreeMap<u64, replica::state::SegmentLiveData>,
         /// Index up to which each replica's rows are durable, by what the log calls it.
         applied: std::collections::BTreeMap<u32, u64>,
     },
     /// This node does not have the replica any more; what the log calls it.
-    Gone(u32),
+    ReplicaRemoved(u32),
     /// A damaged body that came from another replica, to be written again.
-    Mend {
+    RepairBody {
         /// What the log calls the replica.
         replica: u32,
         /// Raft index.
@@ -341,7 +341,7 @@ pub enum LogEvent {
     /// Bodies of a snapshot, to be written and pinned.
     Bodies {
         /// Whose pins: the snapshot's id.
-        who: u64,
+        pin_owner: u64,
         /// What the log calls the replica.
         replica: u32,
         /// Index of the entry that brought it, and its data.
@@ -350,7 +350,7 @@ pub enum LogEvent {
         reply: Sender<Result<Vec<wal::Location>, wal::WriteError>>,
     },
     /// Octets that the metadata store uses of the same disk.
-    OtherBytes(u64),
+    MetadataBytes(u64),
     /// Octets that the history uses of it.
     HistoryBytes(u64),
     /// End.
@@ -377,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_is_answered_once_and_also_when_nobody_can_any_more() {
+    fn reply_is_sent_once_even_when_dropped() {
         let door = Arc::new(Semaphore::new(2));
         let (to, mut answers) = mpsc::unbounded_channel();
         let reply = |request| AppendReply {

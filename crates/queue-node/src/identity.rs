@@ -10,9 +10,9 @@ mod start;
 use std::collections::BTreeMap;
 
 pub use file::{DirError, Lock};
-pub use queue::{ClusterId, NotACluster};
+pub use queue::{ClusterId, ParseClusterIdError};
 pub use roster::Roster;
-pub use start::{FirstStart, Introduction, answer, first_start};
+pub use start::{FirstStart, Introduction, check_introduction, first_start};
 
 /// How far a store is in the life of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

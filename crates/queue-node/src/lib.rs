@@ -41,5 +41,5 @@ pub use config::{Config, Error, InitialState, Retention, UPGRADE_AFTER};
 pub use describe::{COUNTERS, describe_metrics};
 pub use history_service::{HistoryConfig, HistorySettings};
 pub use leader::ReportSettings;
-pub use resource::ReportDomains;
+pub use resource::DsnSenderDomains;
 pub use run::run;

@@ -34,7 +34,7 @@ pub(super) fn serve_peers(
         .max_encoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
     let mut server = proto::tls::server().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
     let server = server.add_service(service);
-    let incoming = proto::incoming(listener, config.tls.clone()).until(cut);
+    let incoming = proto::incoming(listener, config.tls.clone()).with_shutdown(cut);
     Ok(tokio::spawn(async move {
         if let Err(error) = server
             .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
@@ -65,7 +65,7 @@ pub(super) fn serve_clients(
     let server = proto::tls::server().add_service(queue).add_service(admin);
     let server = server.add_service(declared).add_service(records);
     let server = server.add_service(history.service()).add_service(pacing);
-    let incoming = proto::incoming(listener, config.tls.clone()).until(cut);
+    let incoming = proto::incoming(listener, config.tls.clone()).with_shutdown(cut);
     Ok(tokio::spawn(async move {
         if let Err(error) = server
             .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())

@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Events handled in one round: they share one set of messages and one write, and a sender is held up for no more.
-const BURST: usize = 1024;
+const MAX_EVENTS_PER_ROUND: usize = 1024;
 
 /// Handles the events of a mailbox. It must not block: it also runs inside asynchronous tasks.
 pub trait Worker<E>: Send {
@@ -126,9 +126,9 @@ impl<E> Mailbox<E> {
 
     fn round(&self, mut inbox: MutexGuard<'_, Inbox<E>>) {
         // Declared first, so that the worker has let go of all it holds before anybody hears of its end.
-        let mut end = End(self, Some(Err(Panicked)));
+        let mut end = CloseGuard(self, Some(Err(Panicked)));
         let worker = inbox.worker.take();
-        let count = inbox.events.len().min(BURST);
+        let count = inbox.events.len().min(MAX_EVENTS_PER_ROUND);
         let events = inbox.events.drain(..count).collect();
         drop(inbox);
         let Some(mut worker) = worker else {
@@ -151,11 +151,11 @@ impl<E> Mailbox<E> {
 }
 
 /// Closes the mailbox when it is dropped with an outcome, as it is by a panic.
-struct End<'a, E>(&'a Mailbox<E>, Option<Result<(), Panicked>>);
+struct CloseGuard<'a, E>(&'a Mailbox<E>, Option<Result<(), Panicked>>);
 
-impl<E> Drop for End<'_, E> {
+impl<E> Drop for CloseGuard<'_, E> {
     fn drop(&mut self) {
-        let End(mailbox, outcome) = self;
+        let CloseGuard(mailbox, outcome) = self;
         if outcome.is_some() {
             let mut inbox = mailbox.lock();
             inbox.ended = outcome.take();

@@ -40,10 +40,10 @@ const FRAMES_AHEAD: usize = 4;
 const RECONNECT: Duration = Duration::from_millis(100);
 
 /// The stream of small messages says at least this often how this node is (wall clock, room on its disk).
-const IDLE_FRAME: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A replica without a connection is told after this: one that is started again is back sooner.
-const OUTAGE_NOTABLE: Duration = Duration::from_secs(5);
+const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Who this node is, on every frame.
 #[derive(Clone)]
@@ -108,7 +108,7 @@ impl Peers {
                 own: self.own.clone(),
                 tls: self.tls.clone(),
                 directory: self.directory.clone(),
-                outage: Arc::new(Outage::new(OUTAGE_NOTABLE)),
+                outage: Arc::new(Outage::new(OUTAGE_LOG_THRESHOLD)),
             };
             let route = out.clone();
             tokio::spawn(out.clone().run(small_mail, None));
@@ -173,7 +173,7 @@ impl Route {
         let connector = proto::tls::Connector::to_node(self.tls.clone(), &self.to.to_string());
         let endpoint = proto::tls::endpoint(&self.address)?;
         let connecting = endpoint.connect_with_connector(connector).await;
-        connecting.map_err(|e| proto::causes(&e))
+        connecting.map_err(|e| proto::format_error_chain(&e))
     }
 
     async fn run(
@@ -184,7 +184,7 @@ impl Route {
         loop {
             let ended = self.stream(&mut mail, bytes.as_deref()).await;
             let Err(error) = ended else { return };
-            if self.outage.goes_on(Instant::now()) {
+            if self.outage.record_failure(Instant::now()) {
                 tracing::warn!(
                     node = self.to,
                     address = self.address,
@@ -194,7 +194,7 @@ impl Route {
             }
             // What waited is old by now; Raft sends what is needed.
             while let Ok(message) = mail.try_recv() {
-                count_down(bytes.as_deref(), &message);
+                subtract_queued_bytes(bytes.as_deref(), &message);
             }
             if mail.is_closed() {
                 return;
@@ -218,7 +218,7 @@ impl Route {
             .await
             .map_err(|s| s.message().to_owned())?;
         let mut acks = call.into_inner();
-        if let Some(time) = self.outage.ends(Instant::now()) {
+        if let Some(time) = self.outage.record_success(Instant::now()) {
             tracing::info!(
                 node = self.to,
                 address = self.address,
@@ -229,7 +229,7 @@ impl Route {
         let mut batch = Vec::new();
         // What this node leads goes with the small messages: at once when it changes, and again and again.
         let mut leads = self.directory.watch_leads();
-        let mut tell_at = Instant::now();
+        let mut announce_at = Instant::now();
         let mut digests_at: Option<Instant> = None;
         loop {
             tokio::select! {
@@ -238,24 +238,24 @@ impl Route {
                     return Err(ended.err().map_or("the other side closed the stream".to_owned(), |s| s.message().to_owned()));
                 }
                 changed = leads.changed(), if bytes.is_none() => match changed {
-                    Ok(()) => tell_at = Instant::now(),
+                    Ok(()) => announce_at = Instant::now(),
                     Err(_) => return Ok(()),
                 },
-                () = tokio::time::sleep(IDLE_FRAME), if bytes.is_none() => {}
+                () = tokio::time::sleep(STATUS_INTERVAL), if bytes.is_none() => {}
             }
             let now = Instant::now();
-            let mut told = Vec::new();
-            if bytes.is_none() && now >= tell_at {
-                tell_at = now + IDLE_FRAME;
-                told = leads.borrow_and_update().clone();
+            let mut announced_leads = Vec::new();
+            if bytes.is_none() && now >= announce_at {
+                announce_at = now + STATUS_INTERVAL;
+                announced_leads = leads.borrow_and_update().clone();
             }
             // Counted down as they leave the queue: a stream that breaks from here on loses them, and Raft repeats them.
-            batch.iter().for_each(|m| count_down(bytes, m));
+            batch.iter().for_each(|m| subtract_queued_bytes(bytes, m));
             let mut rest = std::mem::take(&mut batch).into_iter().peekable();
             loop {
                 let mut frame = self.frame();
-                frame.leads = std::mem::take(&mut told);
-                if digests_at.is_none_or(|at| at.elapsed() >= IDLE_FRAME) {
+                frame.leads = std::mem::take(&mut announced_leads);
+                if digests_at.is_none_or(|at| at.elapsed() >= STATUS_INTERVAL) {
                     digests_at = Some(Instant::now());
                     frame.digests = self.directory.own_digests();
                 }
@@ -294,7 +294,10 @@ impl Route {
     }
 }
 
-fn count_down(bytes: Option<&std::sync::atomic::AtomicUsize>, message: &v1::RaftMessage) {
+fn subtract_queued_bytes(
+    bytes: Option<&std::sync::atomic::AtomicUsize>,
+    message: &v1::RaftMessage,
+) {
     if let Some(bytes) = bytes {
         bytes.fetch_sub(wire_size(message), std::sync::atomic::Ordering::Relaxed);
     }

@@ -9,44 +9,56 @@ const HOURS_BEFORE: u64 = 25;
 
 /// What becomes of a wish.
 #[derive(Debug, PartialEq)]
-pub enum Reserved {
+pub enum Reservation {
     /// So many recipients, and what is to be kept from now on.
     Some(u32, ReservedRecipients),
     /// None before this time, ms since 1970.
-    Later(u64),
+    RetryAt(u64),
 }
 
 /// Up to `wanted` recipients out of `limit`.
-pub fn reserve(mut kept: ReservedRecipients, limit: u32, wanted: u32, now_ms: u64) -> Reserved {
+pub fn reserve(
+    mut buckets: ReservedRecipients,
+    limit: u32,
+    wanted: u32,
+    now_ms: u64,
+) -> Reservation {
     let this = now_ms / HOUR_MS;
-    kept.hours.retain(|one| one.hour + HOURS_BEFORE >= this);
+    buckets.hours.retain(|one| one.hour + HOURS_BEFORE >= this);
     // What a clock that ran ahead has written counts from now on, and so for one more day only.
     let mut is_redated = false;
-    for one in kept.hours.iter_mut().filter(|one| one.hour > this + 1) {
+    for one in buckets.hours.iter_mut().filter(|one| one.hour > this + 1) {
         (one.hour, is_redated) = (this, true);
     }
-    let used: u64 = kept.hours.iter().map(|one| u64::from(one.recipients)).sum();
+    let used: u64 = buckets
+        .hours
+        .iter()
+        .map(|one| u64::from(one.recipients))
+        .sum();
     let left = u64::from(limit).saturating_sub(used);
     let granted = wanted.min(u32::try_from(left).unwrap_or(u32::MAX));
     if granted == 0 && !is_redated {
-        let oldest = kept.hours.iter().map(|one| one.hour).min();
+        let oldest = buckets.hours.iter().map(|one| one.hour).min();
         let free = oldest.unwrap_or(this) + HOURS_BEFORE + 1;
-        return Reserved::Later(free * HOUR_MS);
+        return Reservation::RetryAt(free * HOUR_MS);
     }
-    match kept.hours.iter_mut().find(|one| one.hour == this) {
+    match buckets.hours.iter_mut().find(|one| one.hour == this) {
         Some(hour) => hour.recipients = hour.recipients.saturating_add(granted),
-        None => kept.hours.push(ReservedHour {
+        None => buckets.hours.push(ReservedHour {
             hour: this,
             recipients: granted,
         }),
     }
-    Reserved::Some(granted, kept)
+    Reservation::Some(granted, buckets)
 }
 
 /// Nothing of it counts any more.
-pub fn is_over(kept: &ReservedRecipients, now_ms: u64) -> bool {
+pub fn is_expired(buckets: &ReservedRecipients, now_ms: u64) -> bool {
     let this = now_ms / HOUR_MS;
-    kept.hours.iter().all(|one| one.hour + HOURS_BEFORE < this)
+    buckets
+        .hours
+        .iter()
+        .all(|one| one.hour + HOURS_BEFORE < this)
 }
 
 #[cfg(test)]
@@ -58,44 +70,44 @@ mod tests {
     const START: u64 = 500_000 * HOUR_MS;
 
     #[test]
-    fn what_is_used_up_is_free_again_a_day_later() {
+    fn quota_is_released_after_a_day() {
         let none = ReservedRecipients::default();
-        let Reserved::Some(80, kept) = reserve(none, 100, 80, START + 1) else {
+        let Reservation::Some(80, buckets) = reserve(none, 100, 80, START + 1) else {
             panic!("there is room");
         };
-        let Reserved::Some(20, kept) = reserve(kept, 100, 80, START + 2 * HOUR_MS) else {
+        let Reservation::Some(20, buckets) = reserve(buckets, 100, 80, START + 2 * HOUR_MS) else {
             panic!("there is room for twenty");
         };
         let free = START + 26 * HOUR_MS;
-        let later = reserve(kept.clone(), 100, 1, START + 3 * HOUR_MS);
-        assert_eq!(later, Reserved::Later(free));
+        let later = reserve(buckets.clone(), 100, 1, START + 3 * HOUR_MS);
+        assert_eq!(later, Reservation::RetryAt(free));
         assert_eq!(
-            reserve(kept.clone(), 100, 1, free - 1),
-            Reserved::Later(free)
+            reserve(buckets.clone(), 100, 1, free - 1),
+            Reservation::RetryAt(free)
         );
         assert!(matches!(
-            reserve(kept.clone(), 100, 90, free),
-            Reserved::Some(80, _)
+            reserve(buckets.clone(), 100, 90, free),
+            Reservation::Some(80, _)
         ));
-        assert!(!is_over(&kept, free) && is_over(&kept, free + 2 * HOUR_MS));
+        assert!(!is_expired(&buckets, free) && is_expired(&buckets, free + 2 * HOUR_MS));
         // A limit that was lowered below what is used.
         assert_eq!(
-            reserve(kept, 10, 1, START + 3 * HOUR_MS),
-            Reserved::Later(free)
+            reserve(buckets, 10, 1, START + 3 * HOUR_MS),
+            Reservation::RetryAt(free)
         );
     }
 
     #[test]
-    fn what_a_clock_ahead_reserved_is_free_a_day_after_its_correction() {
+    fn future_reservation_expires_a_day_after_clock_fix() {
         let ahead = START + 720 * HOUR_MS;
-        let Reserved::Some(100, kept) = reserve(Default::default(), 100, 100, ahead) else {
+        let Reservation::Some(100, buckets) = reserve(Default::default(), 100, 100, ahead) else {
             panic!("there is room");
         };
-        let Reserved::Some(0, kept) = reserve(kept, 100, 1, START) else {
+        let Reservation::Some(0, buckets) = reserve(buckets, 100, 1, START) else {
             panic!("the new date is stored");
         };
         let free = START + 26 * HOUR_MS;
-        assert_eq!(reserve(kept, 100, 1, START), Reserved::Later(free));
+        assert_eq!(reserve(buckets, 100, 1, START), Reservation::RetryAt(free));
     }
 
     proptest! {
@@ -104,13 +116,13 @@ mod tests {
         fn no_24_hours_have_more_than_the_limit(
             wishes in proptest::collection::vec((0u64..5 * HOUR_MS, 1u32..60, 0u64..HOUR_MS), 1..80), limit in 1u32..200,
         ) {
-            let (mut kept, mut now, mut used) = (ReservedRecipients::default(), START, Vec::new());
+            let (mut buckets, mut now, mut used) = (ReservedRecipients::default(), START, Vec::new());
             for (pause, wanted, later) in wishes {
                 now += pause;
-                if let Reserved::Some(granted, next) = reserve(kept.clone(), limit, wanted, now) {
+                if let Reservation::Some(granted, next) = reserve(buckets.clone(), limit, wanted, now) {
                     prop_assert!(granted > 0 && granted <= wanted);
                     used.push((now + later, granted));
-                    kept = next;
+                    buckets = next;
                 }
             }
             for (from, _) in &used {

@@ -9,25 +9,25 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Error};
 use crate::listeners::{serve_clients, serve_peers};
-use crate::runtime::{End, FETCHES_AT_ONCE, Handshake, Threads, quarantine, steer};
+use crate::runtime::{FETCHES_AT_ONCE, Handshake, StopReason, Threads, quarantine, steer};
 use crate::serve::{LocalServices, PeerRunning, PeerServices, Services};
 
 /// A replica node without space is opened again after this.
-const REOPEN: Duration = Duration::from_secs(5);
+const REOPEN_DELAY: Duration = Duration::from_secs(5);
 
 /// How often a store that this process had open before is found in use, in a row, before that is believed.
 const IN_USE_MAX: u32 = 12;
 
 /// A write that finds no room for this long closes the replica node, and it opens again: what waits then is mail that
 /// nobody was promised, and behind it, in the same groups, wait the settles that would make room.
-const NO_ROOM: Duration = Duration::from_secs(3);
+const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// [`NO_ROOM`] doubles up to this while it does not help: what this replica lacks is mail that the others have.
-const NO_ROOM_MAX: Duration = Duration::from_secs(300);
+/// [`NO_SPACE_TIMEOUT`] doubles up to this while it does not help: what this replica lacks is mail that the others have.
+const NO_SPACE_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
 /// Streams that still stand when a node ends are cut after this: its threads have answered everything, and answers leave
 /// in milliseconds.
-const SERVERS_END: Duration = Duration::from_millis(300);
+const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Runs a queue node until `shutdown`. `ready` is true while every group has a leader that this node knows.
 ///
@@ -39,14 +39,14 @@ pub async fn run(
     ready: watch::Sender<bool>,
 ) -> Result<(), Error> {
     config.validate()?;
-    let mut patience = NO_ROOM;
+    let mut no_space_timeout = NO_SPACE_TIMEOUT;
     let (mut again, mut in_use) = (false, 0);
     loop {
         let opened = Instant::now();
-        let end = run_once(&config, &shutdown, &ready, patience).await;
-        patience = match opened.elapsed() > 10 * patience {
-            true => NO_ROOM,
-            false => (2 * patience).min(NO_ROOM_MAX),
+        let end = run_once(&config, &shutdown, &ready, no_space_timeout).await;
+        no_space_timeout = match opened.elapsed() > 10 * no_space_timeout {
+            true => NO_SPACE_TIMEOUT,
+            false => (2 * no_space_timeout).min(NO_SPACE_TIMEOUT_MAX),
         };
         match end {
             Err(Error::Store(StoreError::NoSpace(reason))) => {
@@ -60,17 +60,17 @@ pub async fn run(
                 in_use += 1;
                 tracing::warn!(dir = %dir.display(), "the metadata store is still in use; tried again in 5 s");
             }
-            Ok(End::Reopen) => {
+            Ok(StopReason::Reopen) => {
                 in_use = 0;
                 tracing::info!("the replica node is opened again in 5 s");
             }
-            Ok(End::Shutdown) => return Ok(()),
+            Ok(StopReason::Shutdown) => return Ok(()),
             Err(error) => return Err(error),
         }
         again = true;
         ready.send_replace(false);
         tokio::select! {
-            () = tokio::time::sleep(REOPEN) => {}
+            () = tokio::time::sleep(REOPEN_DELAY) => {}
             () = shutdown.cancelled() => return Ok(()),
         }
         // The store may have failed for another reason while it closed.
@@ -84,8 +84,8 @@ async fn run_once(
     config: &Config,
     shutdown: &CancellationToken,
     ready: &watch::Sender<bool>,
-    patience: Duration,
-) -> Result<End, Error> {
+    no_space_timeout: Duration,
+) -> Result<StopReason, Error> {
     let stop_servers = CancellationToken::new();
     let _stop_on_return = stop_servers.clone().drop_guard();
     let cut = CancellationToken::new();
@@ -100,12 +100,12 @@ async fn run_once(
     let peer_server = serve_peers(config, peers, stop_servers.clone(), cut.clone())?;
     tokio::select! {
         joined = handshake.become_member(config) => joined?,
-        () = shutdown.cancelled() => return Ok(End::Shutdown),
+        () = shutdown.cancelled() => return Ok(StopReason::Shutdown),
     }
-    let node = Threads::start(config, &handshake, patience).await?;
+    let node = Threads::start(config, &handshake, no_space_timeout).await?;
     let steered = steer::SteerHandler {
         handshake: handshake.clone(),
-        mail: node.mail.clone(),
+        mailboxes: node.mail.clone(),
         peers: node.peers.clone(),
         history: node.history.clone(),
         directory: node.directory.clone(),
@@ -116,17 +116,17 @@ async fn run_once(
         node.orders.clone(),
     ));
     let _ = running.set(PeerRunning {
-        mail: node.mail.clone(),
+        mailboxes: node.mail.clone(),
         directory: node.directory.clone(),
         health: node.health.clone(),
-        steered,
+        steer_handler: steered,
         reader: node.reader.clone(),
         fetches: Arc::new(tokio::sync::Semaphore::new(FETCHES_AT_ONCE)),
         snapshots: node.snapshots.clone(),
     });
     let mending = node.mender.clone().run(node.mail.clone(), node.log.clone());
     let mending = tokio::spawn(mending);
-    let introductions = tokio::spawn(handshake.clone().repeat(config.clone()));
+    let introductions = tokio::spawn(handshake.clone().run_introductions(config.clone()));
     let services = Services::new(
         node.mail.clone(),
         node.directory.clone(),
@@ -142,7 +142,7 @@ async fn run_once(
     })?;
     let local = Arc::new(LocalServices {
         services: services.clone(),
-        cut: cut.clone(),
+        shutdown: cut.clone(),
     });
     let _registered = config.local.register(&config.advertise_client, local);
     let client_server = serve_clients(
@@ -157,11 +157,11 @@ async fn run_once(
     let groups = config.shards as usize + 1;
     let mut stopped = node.health.watch();
     let mut topology = node.directory.watch();
-    let mut news = handshake.news();
+    let mut news = handshake.watch_membership();
     loop {
         let refused = news.borrow_and_update().refused.clone();
         if !refused.is_empty() {
-            node.health.stop_for_good(&refused);
+            node.health.stop_permanently(&refused);
         }
         ready.send_replace(
             topology
@@ -186,7 +186,7 @@ async fn run_once(
     history_upkeep.abort();
     let health = node.health.clone();
     let outcome = node
-        .end(shutdown.is_cancelled() && handshake.addresses(config).len() > 1)
+        .shutdown(shutdown.is_cancelled() && handshake.addresses(config).len() > 1)
         .await;
     if let Some(reason) = health.stopped().filter(|_| health.quarantined()) {
         quarantine::mark(&config.dir, &reason);
@@ -196,6 +196,6 @@ async fn run_once(
         let _ = peer_server.await;
         let _ = client_server.await;
     };
-    let _ = tokio::time::timeout(SERVERS_END, servers).await;
+    let _ = tokio::time::timeout(SERVER_SHUTDOWN_TIMEOUT, servers).await;
     outcome
 }

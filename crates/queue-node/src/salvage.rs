@@ -17,17 +17,17 @@ use queue::control::group_of;
 use queue::{Item, ItemId, Message, Recipient, Rows};
 use replica::state::{FLUSH_BYTES, GroupState, Store, StoreConfig};
 use replica::wire::log::{STATE_MACHINE_VERSION, decode};
-use wal::{EntryKind, RealDisk, Survey};
+use wal::{EntryKind, RealDisk, SalvageScan};
 
 use crate::identity::{DirError, Lock};
-use crate::runtime::account;
+use crate::runtime::track_body_locations;
 
 /// Messages looked at between two reads of the table.
 const PAGE: usize = 256;
 
 /// A message that was in the queue.
 #[derive(Debug)]
-pub struct Salvaged {
+pub struct SalvagedMessage {
     /// Its id.
     pub id: Ulid,
     /// Its envelope.
@@ -58,18 +58,18 @@ pub enum SalvageError {
 }
 
 /// Reads what is readable in the data directory `data`. `work` is an empty directory for copies of the metadata; the
-/// caller removes it. Each message is handed to `take`; what could not be read, beside bodies, is returned as texts.
+/// caller removes it. Each message is handed to `on_message`; what could not be read, beside bodies, is returned as texts.
 ///
 /// # Errors
-/// [`SalvageError`]; an error of `take` ends it too.
+/// [`SalvageError`]; an error of `on_message` ends it too.
 pub fn salvage(
     data: &Path,
     work: &Path,
-    mut take: impl FnMut(Salvaged) -> Result<(), SalvageError>,
+    mut on_message: impl FnMut(SalvagedMessage) -> Result<(), SalvageError>,
 ) -> Result<Vec<String>, SalvageError> {
-    let _lock = Lock::take_to_read(data)?;
+    let _lock = Lock::acquire_read_only(data)?;
     let log = data.join("log");
-    let survey = Survey::of(&RealDisk, &log).map_err(io_at(&log))?;
+    let survey = SalvageScan::scan(&RealDisk, &log).map_err(io_at(&log))?;
     let mut problems = survey.gaps.clone();
     let store = metadata(data, work, &mut problems)?;
     let mut groups: BTreeSet<u32> = store.groups();
@@ -83,7 +83,7 @@ pub fn salvage(
         let group = group_of(replica);
         let mut rows = store.group(replica)?;
         replay(&store, &mut rows, &survey, &mut problems)?;
-        messages(&mut rows, &survey, &mut take)?;
+        messages(&mut rows, &survey, &mut on_message)?;
         if let Some(error) = rows.error() {
             problems.push(format!("group {group}: {error}; messages may be missing"));
         }
@@ -132,7 +132,7 @@ fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
 fn replay(
     store: &Store,
     rows: &mut GroupState,
-    survey: &Survey,
+    survey: &SalvageScan,
     problems: &mut Vec<String>,
 ) -> Result<(), SalvageError> {
     let (replica, group) = (rows.group(), group_of(rows.group()));
@@ -159,7 +159,7 @@ fn replay(
         match command {
             Ok(facts) => {
                 let effects = queue::apply(rows, index, &facts);
-                account(rows, index, Some(entry.location), &effects);
+                track_body_locations(rows, index, Some(entry.location), &effects);
             }
             Err(why) => problems.push(format!(
                 "entry {index} of group {group}: {why}; what it did is not known"
@@ -169,7 +169,7 @@ fn replay(
         if rows.overlay_bytes() > FLUSH_BYTES
             && let Some(flush) = store.freeze([&mut *rows])
         {
-            store.flushed(flush.run()?, [&mut *rows]);
+            store.finish_flush(flush.run()?, [&mut *rows]);
         }
     }
     Ok(())
@@ -177,8 +177,8 @@ fn replay(
 
 fn messages(
     rows: &mut GroupState,
-    survey: &Survey,
-    take: &mut impl FnMut(Salvaged) -> Result<(), SalvageError>,
+    survey: &SalvageScan,
+    on_message: &mut impl FnMut(SalvagedMessage) -> Result<(), SalvageError>,
 ) -> Result<(), SalvageError> {
     let mut from: Option<Ulid> = None;
     loop {
@@ -193,7 +193,7 @@ fn messages(
             }
             let body = body(rows, survey, &message);
             let items = items(rows, id, &message);
-            take(Salvaged {
+            on_message(SalvagedMessage {
                 id,
                 message,
                 items,
@@ -227,7 +227,7 @@ fn items(
         .collect()
 }
 
-fn body(rows: &GroupState, survey: &Survey, message: &Message) -> Result<Bytes, String> {
+fn body(rows: &GroupState, survey: &SalvageScan, message: &Message) -> Result<Bytes, String> {
     let (replica, group) = (rows.group(), group_of(rows.group()));
     let mut whole = BytesMut::new();
     for extent in &message.body {
@@ -244,7 +244,7 @@ fn body(rows: &GroupState, survey: &Survey, message: &Message) -> Result<Bytes, 
             .and_then(|d| d.get(..extent.length as usize));
         whole.extend_from_slice(piece.ok_or("the reference reaches beyond the entry's data")?);
     }
-    match message.body_digest().is_of(&whole) {
+    match message.body_digest().matches(&whole) {
         true => Ok(whole.freeze()),
         false => Err("the body does not have the digest that it was accepted with".to_owned()),
     }

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use events::Kind;
 
 use crate::apply::Shard;
-use crate::{Admin, AdminAction, AdminOutcome, Effect, Ending, Item, ItemId, Mark, Message, State};
+use crate::{
+    Admin, AdminAction, AdminOutcome, Effect, Item, ItemId, ItemState, Message, MessageOutcome,
+    PendingAction,
+};
 
 impl Shard<'_> {
     pub(crate) fn administer(&mut self, admin: &Admin) {
         for id in &admin.items {
-            let done = match self.live(*id) {
+            let done = match self.item_with_message(*id) {
                 Some((item, message)) => self.administer_item(*id, &item, &message, admin),
                 None => AdminOutcome::Missing,
             };
@@ -28,47 +31,67 @@ impl Shard<'_> {
         let item = before.clone();
         let subject = (id, before, message);
         match (admin.action, &before.state) {
-            (AdminAction::Hold, State::Waiting { .. }) => {
+            (AdminAction::Hold, ItemState::Waiting { .. }) => {
                 self.hold(id, before, item, message, &admin.actor, reason(admin))
             }
-            (AdminAction::Hold, State::Leased { .. }) if before.mark != Some(Mark::Drop) => {
+            (AdminAction::Hold, ItemState::Leased { .. })
+                if before.pending_action != Some(PendingAction::Drop) =>
+            {
                 return self.mark(
                     id,
                     item,
-                    Some(Mark::Hold {
+                    Some(PendingAction::Hold {
                         reason: reason(admin),
                     }),
                 );
             }
-            (AdminAction::Release, State::Held { .. }) => {
+            (AdminAction::Release, ItemState::Held { .. }) => {
                 self.record_action(subject, Kind::Released, &admin.actor, &admin.reason);
-                self.wait_or_mark(id, before, Item { lost: 0, ..item }, message, self.now);
+                self.requeue_or_apply_mark(
+                    id,
+                    before,
+                    Item {
+                        lost_attempts: 0,
+                        ..item
+                    },
+                    message,
+                    self.now,
+                );
             }
-            (AdminAction::Release, State::Leased { .. })
-                if matches!(before.mark, Some(Mark::Hold { .. })) =>
+            (AdminAction::Release, ItemState::Leased { .. })
+                if matches!(before.pending_action, Some(PendingAction::Hold { .. })) =>
             {
                 self.mark(id, item, None);
             }
-            (AdminAction::Retry, State::Waiting { due }) if *due > self.now => {
-                self.wait_or_mark(id, before, item, message, self.now);
+            (AdminAction::Retry, ItemState::Waiting { due }) if *due > self.now => {
+                self.requeue_or_apply_mark(id, before, item, message, self.now);
             }
             // What is due already only waits for its turn, and its row stays as it is.
-            (AdminAction::Retry, State::Waiting { .. }) => {}
-            (AdminAction::Retry, State::Leased { .. }) => return AdminOutcome::Marked,
-            (AdminAction::Drop, State::Waiting { .. } | State::Held { .. } | State::Settled) => {
+            (AdminAction::Retry, ItemState::Waiting { .. }) => {}
+            (AdminAction::Retry, ItemState::Leased { .. }) => return AdminOutcome::Marked,
+            (
+                AdminAction::Drop,
+                ItemState::Waiting { .. } | ItemState::Held { .. } | ItemState::Settled,
+            ) => {
                 self.record_action(subject, Kind::Dropped, &admin.actor, &admin.reason);
-                self.end_item(id, before, message, Ending::Dropped);
+                self.end_item(id, before, message, MessageOutcome::Dropped);
             }
-            (AdminAction::Drop, State::Leased { .. }) => {
-                return self.mark(id, item, Some(Mark::Drop));
+            (AdminAction::Drop, ItemState::Leased { .. }) => {
+                return self.mark(id, item, Some(PendingAction::Drop));
             }
             _ => return AdminOutcome::Missing,
         }
         AdminOutcome::Done
     }
 
-    fn mark(&mut self, id: ItemId, item: Item, mark: Option<Mark>) -> AdminOutcome {
-        self.rows.items().put(id, Item { mark, ..item });
+    fn mark(&mut self, id: ItemId, item: Item, mark: Option<PendingAction>) -> AdminOutcome {
+        self.rows.items().put(
+            id,
+            Item {
+                pending_action: mark,
+                ..item
+            },
+        );
         AdminOutcome::Marked
     }
 }

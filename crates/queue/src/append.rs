@@ -2,11 +2,11 @@
 
 use mail::{Digest, Ulid};
 
-use crate::apply::{Shard, after};
+use crate::apply::{Shard, next_ulid};
 use crate::planted::{Mutation, planted};
 use crate::{
-    Append, Effect, Ending, ExpressGrant, Extent, Finished, ForgetKey, Item, ItemFacts, ItemId,
-    Message, MessageFacts, Recipient, RecipientId, Report, State, Timestamp, Token,
+    Append, Effect, ExpressGrant, Extent, Finished, ForgetKey, Item, ItemFacts, ItemId, ItemState,
+    LeaseToken, Message, MessageFacts, MessageOutcome, Recipient, RecipientId, Report, Timestamp,
 };
 
 /// How long a finished message's id is remembered after its Append, ms of cluster time. An edge retries an id for
@@ -37,7 +37,7 @@ pub(crate) struct NewMessage<'a> {
 impl Shard<'_> {
     pub(crate) fn append(&mut self, append: &Append) {
         let facts = &append.facts;
-        if let Some(digest) = self.known(facts.message) {
+        if let Some(digest) = self.known_digest(facts.message) {
             let message = facts.message;
             self.drop_upload(message);
             // The first body is kept, whatever comes after it under the same id.
@@ -50,7 +50,7 @@ impl Shard<'_> {
         let body = match facts.chunks {
             0 => {
                 self.drop_upload(facts.message);
-                self.keep(Extent {
+                self.retain_extent(Extent {
                     index: self.index,
                     offset: 0,
                     length: facts.size,
@@ -61,7 +61,7 @@ impl Shard<'_> {
                     // The head is the data of this entry: the content was stored before it was known.
                     let length = facts.head.map_or(0, |head| u64::from(head.size));
                     let (index, offset) = (self.index, 0);
-                    let mut body = self.keep(Extent {
+                    let mut body = self.retain_extent(Extent {
                         index,
                         offset,
                         length,
@@ -93,10 +93,10 @@ impl Shard<'_> {
             return;
         }
         for report in reports {
-            if self.known(report.facts.message).is_some() {
+            if self.known_digest(report.facts.message).is_some() {
                 continue;
             }
-            let body = self.keep(Extent {
+            let body = self.retain_extent(Extent {
                 index: self.index,
                 offset: report.offset,
                 length: report.facts.size,
@@ -113,7 +113,7 @@ impl Shard<'_> {
     }
 
     /// The digest of a message that lives or is remembered.
-    pub(crate) fn known(&mut self, id: Ulid) -> Option<Digest> {
+    pub(crate) fn known_digest(&mut self, id: Ulid) -> Option<Digest> {
         if let Some(message) = self.rows.messages().get(&id) {
             return Some(message.digest);
         }
@@ -124,7 +124,7 @@ impl Shard<'_> {
     }
 
     /// From now on these octets of this entry are referred to.
-    fn keep(&mut self, extent: Extent) -> Vec<Extent> {
+    fn retain_extent(&mut self, extent: Extent) -> Vec<Extent> {
         if extent.length == 0 {
             return Vec::new();
         }
@@ -161,7 +161,7 @@ impl Shard<'_> {
                 .filter(|item| !item.recipients.is_empty())
                 .count() as u32,
             is_report: new.is_report,
-            ending: Ending::Delivered,
+            ending: MessageOutcome::Delivered,
             origin: facts.origin.clone(),
             trace_context: facts.trace_context.clone(),
             dsn: facts.dsn.clone().or_else(|| {
@@ -169,7 +169,7 @@ impl Shard<'_> {
                 let any = facts.items.iter().any(|item| !item.dsn.is_empty());
                 any.then(Default::default)
             }),
-            untold: None,
+            pending_dsn: None,
         };
         self.state.messages = self.state.messages.saturating_add(1);
         self.state.bytes = self.state.bytes.saturating_add(facts.size);
@@ -188,7 +188,7 @@ impl Shard<'_> {
             }
         }
         match message.items_left {
-            0 => self.finish(id, &message, Ending::Delivered),
+            0 => self.finish(id, &message, MessageOutcome::Delivered),
             _ => self.rows.messages().put(id, message),
         }
     }
@@ -208,26 +208,26 @@ impl Shard<'_> {
                     address: address.clone(),
                     result: None,
                     dsn: dsn.map(|(_, dsn)| dsn.clone()),
-                    untold: None,
+                    unreported_since: None,
                 },
             );
         }
         let recipients = facts.recipients.len() as u32;
-        let token = Token(self.index);
+        let token = LeaseToken(self.index);
         let express = grant_to.iter().find(|grant| grant.number == id.number);
         let hold = facts.hold.as_ref();
         let hold = hold.filter(|_| !planted(Mutation::HoldIgnored));
-        let grant = express.filter(|grant| hold.is_none() && self.session_lives(grant.session));
+        let grant = express.filter(|grant| hold.is_none() && self.session_exists(grant.session));
         let state = match (hold, grant) {
-            (Some(reason), _) => State::Held {
+            (Some(reason), _) => ItemState::Held {
                 reason: reason.clone(),
             },
-            (None, Some(grant)) => State::Leased {
+            (None, Some(grant)) => ItemState::Leased {
                 session: grant.session,
                 token,
                 deadline: grant.deadline,
             },
-            (None, None) => State::Waiting { due: self.now },
+            (None, None) => ItemState::Waiting { due: self.now },
         };
         if let (Some(express), None) = (express, grant) {
             self.emit(Effect::GrantSkipped {
@@ -240,8 +240,8 @@ impl Shard<'_> {
             state,
             attempts: 0,
             unreached: 0,
-            lost: 0,
-            mark: None,
+            lost_attempts: 0,
+            pending_action: None,
             recipients,
             recipients_left: recipients,
             notice_sent: false,
@@ -250,11 +250,11 @@ impl Shard<'_> {
                 .map_or(message.expires, |notice| notice.min(message.expires)),
             reason: "".into(),
             owner: facts.owner.clone(),
-            untold: 0,
+            unreported: 0,
         };
         self.record_accepted((id, &item, message), &facts.recipients);
         let granted = grant.map(|grant| (grant, item.lane(message)));
-        self.place(id, None, Some(item), message);
+        self.transition(id, None, Some(item), message);
         if let Some((grant, lane)) = granted {
             self.emit(Effect::Granted {
                 item: id,
@@ -267,7 +267,12 @@ impl Shard<'_> {
     }
 
     /// Keeps the id of a finished message, as long as its Append is young.
-    pub(crate) fn remember(&mut self, id: Ulid, message: &Message, ending: Ending) {
+    pub(crate) fn retain_for_dedupe(
+        &mut self,
+        id: Ulid,
+        message: &Message,
+        ending: MessageOutcome,
+    ) {
         let kept_ms = match planted(Mutation::ForgetEarly) {
             true => 2000,
             false => DEDUPE_MS,
@@ -289,7 +294,7 @@ impl Shard<'_> {
             id,
             Finished {
                 digest: message.digest,
-                forget,
+                expires_at: forget,
                 ending,
             },
         );
@@ -316,13 +321,13 @@ impl Shard<'_> {
             .range(Some(&self.state.sweep_from), SWEEP_ROWS_MAX);
         let full = rows.len() == SWEEP_ROWS_MAX;
         for (id, row) in rows {
-            if !out_of_order(id, row.forget) {
-                if row.forget > self.now {
+            if !out_of_order(id, row.expires_at) {
+                if row.expires_at > self.now {
                     return false;
                 }
                 self.rows.finished().delete(&id);
             }
-            self.state.sweep_from = after(id);
+            self.state.sweep_from = next_ulid(id);
         }
         full
     }

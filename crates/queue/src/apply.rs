@@ -70,7 +70,7 @@ impl Shard<'_> {
             Command::BodyChunk { message, seq, size } => self.body_chunk(*message, *seq, *size),
             Command::ExpireUpload { messages } => self.expire_uploads(messages),
             Command::OpenSession(open) => self.open_session(open),
-            Command::Window(window) => self.window(window),
+            Command::LeaseBatch(window) => self.window(window),
             Command::ExpireSession { session, retry } => self.expire_session(*session, *retry),
             Command::Settle(items) => self.apply_settles(items),
             Command::ItemTimer(timer) => self.item_timer(timer),
@@ -80,7 +80,7 @@ impl Shard<'_> {
             // It stands in the log; the rows do not change.
             Command::Note { .. } => {}
             Command::SetVersion { version } => self.set_version(*version),
-            Command::VerifyDigest { from, rows } => self.emit(Effect::DigestWanted {
+            Command::VerifyDigest { from, rows } => self.emit(Effect::DigestRequested {
                 from: from.clone(),
                 rows: *rows,
             }),
@@ -91,13 +91,13 @@ impl Shard<'_> {
         self.effects.push(effect);
     }
 
-    pub(crate) fn session_lives(&mut self, session: LeaseSessionId) -> bool {
+    pub(crate) fn session_exists(&mut self, session: LeaseSessionId) -> bool {
         self.rows.sessions().get(&session).is_some()
     }
 }
 
 /// The id right after `id`; the last one is its own successor.
-pub(crate) fn after(id: Ulid) -> Ulid {
+pub(crate) fn next_ulid(id: Ulid) -> Ulid {
     Ulid::from_bytes(
         u128::from_be_bytes(id.to_bytes())
             .saturating_add(1)

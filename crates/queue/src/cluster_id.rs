@@ -28,22 +28,22 @@ impl fmt::Debug for ClusterId {
 /// The text is not a UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a cluster id is a UUID, such as 6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09")]
-pub struct NotACluster;
+pub struct ParseClusterIdError;
 
 impl FromStr for ClusterId {
-    type Err = NotACluster;
+    type Err = ParseClusterIdError;
 
-    fn from_str(text: &str) -> Result<Self, NotACluster> {
-        let dashes_stand_right = text.len() == 36
+    fn from_str(text: &str) -> Result<Self, ParseClusterIdError> {
+        let has_valid_dashes = text.len() == 36
             && [8, 13, 18, 23]
                 .iter()
                 .all(|at| text.as_bytes()[*at] == b'-');
         let hex: String = text.chars().filter(|c| *c != '-').collect();
-        if !dashes_stand_right || hex.len() != 32 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(NotACluster);
+        if !has_valid_dashes || hex.len() != 32 || !hex.bytes().all(|b| b.is_ascii_hexdigit()) {
+            return Err(ParseClusterIdError);
         }
         u128::from_str_radix(&hex, 16)
             .map(|id| Self(id.to_be_bytes()))
-            .map_err(|_| NotACluster)
+            .map_err(|_| ParseClusterIdError)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mail::{BodyDigest, Destination, Digest, Head, MessageDsn, RecipientDsn, Ulid};
+use mail::{BodyDigest, Destination, Digest, HeadDigest, MessageDsn, RecipientDsn, Ulid};
 
 use crate::RecordBatch;
 use crate::planted::{Mutation as Bug, planted};
@@ -17,7 +17,7 @@ pub struct LeaseSessionId(pub u64);
 
 /// The fencing number of a grant: the Raft index of the entry that granted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub struct Token(pub u64);
+pub struct LeaseToken(pub u64);
 
 /// One message to one destination: what is leased, settled and retried.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
@@ -59,7 +59,7 @@ pub enum Command {
     /// A delivery node begins, or begins anew.
     OpenSession(OpenSession),
     /// What gathered in one window of a few milliseconds.
-    Window(Window),
+    LeaseBatch(LeaseBatch),
     /// A lease session was not heard of for its time to live.
     ExpireSession {
         /// Which.
@@ -118,7 +118,7 @@ pub struct MessageFacts {
     /// Of the body; where there is a `head`, of what follows it.
     pub digest: Digest,
     /// What the relay put before the content, apart. Since version 4.
-    pub head: Option<Head>,
+    pub head: Option<HeadDigest>,
     /// Octets of the header block, with its empty line.
     pub header_size: u32,
     /// BODY=8BITMIME was declared.
@@ -153,11 +153,11 @@ impl MessageFacts {
         if planted(Bug::HeadUnchecked)
             && let Some(head) = &mut wanted.head
         {
-            head.digest = Digest::of(data.get(..head.size as usize).unwrap_or(data));
+            head.digest = Digest::compute(data.get(..head.size as usize).unwrap_or(data));
         }
         match wanted.head.filter(|_| self.chunks > 0) {
-            Some(head) => data.len() == head.size as usize && Digest::of(data) == head.digest,
-            None => wanted.is_of(data),
+            Some(head) => data.len() == head.size as usize && Digest::compute(data) == head.digest,
+            None => wanted.matches(data),
         }
     }
 }
@@ -261,7 +261,7 @@ pub struct OpenSession {
 
 /// Keepalives, grants and extensions of one window.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Window {
+pub struct LeaseBatch {
     /// Lease sessions heard of.
     pub keepalives: Vec<LeaseSessionId>,
     /// Who gets what.
@@ -285,7 +285,7 @@ pub struct SettleItem {
     /// Which.
     pub item: ItemId,
     /// The grant that the results come from.
-    pub token: Token,
+    pub token: LeaseToken,
     /// Its lease session.
     pub session: LeaseSessionId,
     /// Handed back unattempted: due at once, counts nothing. With `retry` it was denied (the node says that it does not

@@ -18,15 +18,15 @@ use bytes::Bytes;
 pub use follow::{Change, Cursor};
 pub use refusal::PutRefusal;
 
-/// Documents that the control group keeps: ten thousand domains with a few keys each, and room. With [`OCTETS_MAX`] it bounds
+/// Documents that the control group keeps: ten thousand domains with a few keys each, and room. With [`TOTAL_BYTES_MAX`] it bounds
 /// what every node that has a replica keeps in memory.
 pub const DOCUMENTS_MAX: usize = 65_536;
 /// Octets of keys and bodies of all documents.
-pub const OCTETS_MAX: usize = 64 << 20;
+pub const TOTAL_BYTES_MAX: usize = 64 << 20;
 /// Octets of a key: `Kind/namespace/name`.
-pub const KEY_OCTETS_MAX: usize = 256;
+pub const KEY_BYTES_MAX: usize = 256;
 /// Octets of a body.
-pub const BODY_OCTETS_MAX: usize = 32 << 10;
+pub const BODY_BYTES_MAX: usize = 32 << 10;
 /// Upserts and deletes of one Put: applying it holds up the node's other groups for a millisecond or two.
 pub const PUT_DOCUMENTS_MAX: usize = 1_000;
 /// Octets of a Put's keys and bodies: with what frames them they fit into an entry's context (256 KiB).
@@ -34,9 +34,9 @@ pub const PUT_OCTETS_MAX: usize = 192 << 10;
 /// Writers that the control group keeps: one for each operator, and a few people.
 pub const WRITERS_MAX: usize = 64;
 /// Octets of a writer's name.
-pub const WRITER_OCTETS_MAX: usize = 128;
+pub const WRITER_BYTES_MAX: usize = 128;
 /// Documents that went and are remembered, so that who was away for a moment need not get all.
-pub const GONE_MAX: usize = 10_000;
+pub const TOMBSTONES_MAX: usize = 10_000;
 
 /// Which nodes get a document.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,7 +67,7 @@ pub struct Document {
 }
 
 impl Document {
-    fn octets(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         self.key.len() + self.body.len()
     }
 }
@@ -93,7 +93,7 @@ pub struct Put {
 
 /// A document and whose it is.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Held {
+pub struct StoredDocument {
     /// The document.
     pub document: Document,
     /// Who made its key.
@@ -101,7 +101,7 @@ pub struct Held {
     /// Of its last change.
     pub revision: u64,
     /// Of the last Put that named it.
-    pub named: u64,
+    pub last_listed: u64,
 }
 
 /// A writer's last accepted Put.
@@ -117,7 +117,7 @@ pub struct Writer {
 
 /// What an accepted Put did.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Accepted {
+pub struct AcceptedPut {
     /// From which on it is there.
     pub revision: u64,
     /// Keys whose rows came, changed or went. Empty when the same Put was accepted before.
@@ -127,16 +127,16 @@ pub struct Accepted {
 /// All that is declared.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configuration {
-    documents: BTreeMap<Arc<str>, Held>,
+    documents: BTreeMap<Arc<str>, StoredDocument>,
     writers: BTreeMap<Arc<str>, Writer>,
-    octets: usize,
+    size_bytes: usize,
     /// Of the last accepted Put.
     revision: u64,
     changes: follow::Changes,
 }
 
 /// Whether a Put may be, and what it would remove.
-enum Verdict {
+enum PutCheck {
     /// It was accepted before.
     Again(u64),
     /// These go with it.
@@ -146,17 +146,18 @@ enum Verdict {
 impl Configuration {
     /// As its rows were recovered.
     pub fn recovered(
-        documents: impl IntoIterator<Item = Held>,
+        documents: impl IntoIterator<Item = StoredDocument>,
         writers: impl IntoIterator<Item = (Arc<str>, Writer)>,
     ) -> Configuration {
         let mut all = Configuration {
             writers: writers.into_iter().collect(),
             ..Configuration::default()
         };
-        for held in documents {
-            all.octets += held.document.octets();
-            all.changes.came(&held.document.key, held.revision);
-            all.documents.insert(held.document.key.clone(), held);
+        for stored in documents {
+            all.size_bytes += stored.document.size_bytes();
+            all.changes
+                .record_upsert(&stored.document.key, stored.revision);
+            all.documents.insert(stored.document.key.clone(), stored);
         }
         let last = all.writers.values().map(|writer| writer.revision).max();
         all.revision = last.unwrap_or(0);
@@ -169,19 +170,19 @@ impl Configuration {
     ///
     /// # Errors
     /// It is refused, and nothing has changed.
-    pub fn apply(&mut self, index: u64, put: &Put) -> Result<Accepted, PutRefusal> {
-        let removed = match self.verdict(put)? {
-            Verdict::Again(revision) => {
+    pub fn apply(&mut self, index: u64, put: &Put) -> Result<AcceptedPut, PutRefusal> {
+        let removed = match self.check_put(put)? {
+            PutCheck::Again(revision) => {
                 let keys = Vec::new();
-                return Ok(Accepted { revision, keys });
+                return Ok(AcceptedPut { revision, keys });
             }
-            Verdict::New(removed) => removed,
+            PutCheck::New(removed) => removed,
         };
         let mut keys: Vec<Arc<str>> = Vec::new();
         for key in removed {
-            if let Some(held) = self.documents.remove(&key) {
-                self.octets -= held.document.octets();
-                self.changes.went(&key, held.revision, index);
+            if let Some(stored) = self.documents.remove(&key) {
+                self.size_bytes -= stored.document.size_bytes();
+                self.changes.record_delete(&key, stored.revision, index);
                 keys.push(key);
             }
         }
@@ -196,7 +197,7 @@ impl Configuration {
         };
         self.writers.insert(put.writer.clone(), writer);
         self.revision = index;
-        Ok(Accepted {
+        Ok(AcceptedPut {
             revision: index,
             keys,
         })
@@ -204,37 +205,37 @@ impl Configuration {
 
     fn upsert(&mut self, document: &Document, writer: &Arc<str>, index: u64) {
         let before = self.documents.get_mut(&document.key);
-        if let Some(same) = before.filter(|held| held.document == *document) {
-            same.named = index;
+        if let Some(same) = before.filter(|stored| stored.document == *document) {
+            same.last_listed = index;
             return;
         }
-        let held = Held {
+        let stored = StoredDocument {
             document: document.clone(),
             writer: writer.clone(),
             revision: index,
-            named: index,
+            last_listed: index,
         };
-        self.octets += document.octets();
-        if let Some(former) = self.documents.insert(document.key.clone(), held) {
-            self.octets -= former.document.octets();
-            self.changes.moved(&document.key, former.revision);
+        self.size_bytes += document.size_bytes();
+        if let Some(former) = self.documents.insert(document.key.clone(), stored) {
+            self.size_bytes -= former.document.size_bytes();
+            self.changes.remove_revision(&document.key, former.revision);
         }
-        self.changes.came(&document.key, index);
+        self.changes.record_upsert(&document.key, index);
     }
 
     /// Whether a Put would be accepted now: the leader asks before it proposes.
     ///
     /// # Errors
     /// Why not.
-    pub fn judge(&self, put: &Put) -> Result<(), PutRefusal> {
-        self.verdict(put).map(drop)
+    pub fn validate_put(&self, put: &Put) -> Result<(), PutRefusal> {
+        self.check_put(put).map(drop)
     }
 
-    fn verdict(&self, put: &Put) -> Result<Verdict, PutRefusal> {
+    fn check_put(&self, put: &Put) -> Result<PutCheck, PutRefusal> {
         put.check()?;
         let last = self.writers.get(&put.writer);
         if let Some(last) = last.filter(|w| w.digest == put.digest && w.expected == put.expected) {
-            return Ok(Verdict::Again(last.revision));
+            return Ok(PutCheck::Again(last.revision));
         }
         let revision = last.map_or(0, |last| last.revision);
         if put.expected != revision {
@@ -246,7 +247,7 @@ impl Configuration {
         }
         if last.is_none() && self.writers.len() >= WRITERS_MAX {
             let writer = put.writer.clone();
-            return Err(PutRefusal::Writers { writer });
+            return Err(PutRefusal::TooManyWriters { writer });
         }
         let upserted: BTreeSet<&str> = put.upserts.iter().map(|one| &*one.key).collect();
         let named = put
@@ -255,43 +256,50 @@ impl Configuration {
             .map(|key| &**key)
             .chain(upserted.iter().copied());
         for key in named {
-            if let Some(held) = self
+            if let Some(stored) = self
                 .documents
                 .get(key)
-                .filter(|held| held.writer != put.writer)
+                .filter(|stored| stored.writer != put.writer)
             {
                 return Err(PutRefusal::Owned {
                     key: key.into(),
-                    owner: held.writer.clone(),
+                    owner: stored.writer.clone(),
                 });
             }
         }
         let mut removed: BTreeSet<Arc<str>> = put.deletes.iter().cloned().collect();
         if put.complete {
-            let others = self.documents.values().filter(|held| {
-                held.writer == put.writer && (put.since == 0 || held.named < put.since)
+            let others = self.documents.values().filter(|stored| {
+                stored.writer == put.writer && (put.since == 0 || stored.last_listed < put.since)
             });
-            removed.extend(others.map(|held| held.document.key.clone()));
+            removed.extend(others.map(|stored| stored.document.key.clone()));
         }
         removed.retain(|key| !upserted.contains(&**key));
-        self.room(put, &removed)?;
-        Ok(Verdict::New(removed))
+        self.check_capacity(put, &removed)?;
+        Ok(PutCheck::New(removed))
     }
 
     /// Whether everything fits once the Put has taken effect.
-    fn room(&self, put: &Put, removed: &BTreeSet<Arc<str>>) -> Result<(), PutRefusal> {
-        let former = |key: &str| self.documents.get(key).map(|held| held.document.octets());
+    fn check_capacity(&self, put: &Put, removed: &BTreeSet<Arc<str>>) -> Result<(), PutRefusal> {
+        let former = |key: &str| {
+            self.documents
+                .get(key)
+                .map(|stored| stored.document.size_bytes())
+        };
         let gone = removed.iter().filter_map(|key| former(key));
         let replaced = put.upserts.iter().filter_map(|one| former(&one.key));
-        let (mut documents, mut octets) = (self.documents.len(), self.octets);
+        let (mut documents, mut size_bytes) = (self.documents.len(), self.size_bytes);
         for size in gone.chain(replaced) {
             documents -= 1;
-            octets -= size;
+            size_bytes -= size;
         }
         documents += put.upserts.len();
-        octets += put.upserts.iter().map(Document::octets).sum::<usize>();
-        match documents > DOCUMENTS_MAX || octets > OCTETS_MAX {
-            true => Err(PutRefusal::Full { documents, octets }),
+        size_bytes += put.upserts.iter().map(Document::size_bytes).sum::<usize>();
+        match documents > DOCUMENTS_MAX || size_bytes > TOTAL_BYTES_MAX {
+            true => Err(PutRefusal::Full {
+                documents,
+                octets: size_bytes,
+            }),
             false => Ok(()),
         }
     }
@@ -302,7 +310,7 @@ impl Configuration {
     }
 
     /// By key.
-    pub fn documents(&self) -> &BTreeMap<Arc<str>, Held> {
+    pub fn documents(&self) -> &BTreeMap<Arc<str>, StoredDocument> {
         &self.documents
     }
 
@@ -312,8 +320,8 @@ impl Configuration {
     }
 
     /// Octets of keys and bodies.
-    pub fn octets(&self) -> usize {
-        self.octets
+    pub fn size_bytes(&self) -> usize {
+        self.size_bytes
     }
 }
 

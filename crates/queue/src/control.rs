@@ -80,7 +80,7 @@ pub struct Placement {
     /// The node that should lead.
     pub leader: u64,
     /// Peers of earlier placements that may still be members: the way to this one did not begin at a settled one.
-    pub before: BTreeSet<u64>,
+    pub former_peers: BTreeSet<u64>,
 }
 
 impl Placement {
@@ -140,11 +140,11 @@ pub struct ControlState {
     /// Removed, and not gone yet.
     pub leaving: BTreeSet<u64>,
     /// Who should not lead.
-    pub resting: BTreeMap<u64, LeadershipPause>,
+    pub leadership_pauses: BTreeMap<u64, LeadershipPause>,
     /// Where the groups are, or are on their way to. Empty until the cluster was created.
     pub groups: BTreeMap<u32, Placement>,
     /// How often a group was placed on a node until now, by (group, node).
-    pub placed: BTreeMap<(u32, u64), u32>,
+    pub placement_counts: BTreeMap<(u32, u64), u32>,
     /// The last [`Placement::version`].
     pub version: u64,
     /// The nodes that every group's log began with.
@@ -157,7 +157,7 @@ pub struct ControlState {
 
 /// The members that every group's log begins with, by node: what the first nodes agree on without a word.
 pub fn first_peers(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Placement> {
-    let map = place::first_map(
+    let map = place::initial_map(
         nodes,
         cluster.shards + 1,
         cluster.replication_factor as usize,
@@ -169,7 +169,7 @@ pub fn first_peers(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Placement>
                 version: 0,
                 voters: group.voters.iter().map(|node| peer_id(*node, 0)).collect(),
                 leader: group.leader,
-                before: BTreeSet::new(),
+                former_peers: BTreeSet::new(),
             };
             (id, placement)
         })
@@ -209,19 +209,19 @@ impl ControlState {
                 leader,
                 settled,
             } => self.place(*group, *version, voters, *leader, *settled),
-            ControlCommand::Rest { node, rest } => match self.nodes.contains_key(node) {
+            ControlCommand::PauseLeadership { node, rest } => match self.nodes.contains_key(node) {
                 true => {
-                    self.resting.insert(*node, *rest);
-                    vec![ControlEffect::Rested { node: *node }]
+                    self.leadership_pauses.insert(*node, *rest);
+                    vec![ControlEffect::LeadershipPauseChanged { node: *node }]
                 }
                 false => {
                     let why = Refusal::Unknown { node: *node };
                     vec![ControlEffect::Refused { node: *node, why }]
                 }
             },
-            ControlCommand::EndRest { node } => {
-                self.resting.remove(node);
-                vec![ControlEffect::Rested { node: *node }]
+            ControlCommand::ResumeLeadership { node } => {
+                self.leadership_pauses.remove(node);
+                vec![ControlEffect::LeadershipPauseChanged { node: *node }]
             }
             ControlCommand::SetReplicationFactor { factor } => vec![self.set_factor(*factor)],
             ControlCommand::SetVersion { version } => {
@@ -264,7 +264,7 @@ impl ControlState {
                 self.groups = first_peers(&self.first_nodes, &cluster);
                 for (id, group) in &self.groups {
                     let placed = group.nodes().into_iter().map(|node| ((*id, node), 1));
-                    self.placed.extend(placed);
+                    self.placement_counts.extend(placed);
                 }
                 ControlEffect::Created(cluster)
             }
@@ -282,7 +282,7 @@ impl ControlState {
         match self.nodes.get(&node) {
             Some(_) if self.joining.contains(&node) => {}
             Some(known) if known.incarnation != row.incarnation => {
-                return Err(Refusal::OtherDisk { node, highest });
+                return Err(Refusal::DiskMismatch { node, highest });
             }
             Some(_) => {}
             None if self.expected.contains(&node) => {}
@@ -300,12 +300,12 @@ impl ControlState {
     pub fn announced(&self, node: u64, row: &NodeRow) -> NodeRow {
         let mut row = row.clone();
         if let Some(known) = self.nodes.get(&node) {
-            for (said, known) in [
+            for (reported, known) in [
                 (&mut row.zone, &known.zone),
                 (&mut row.machine, &known.machine),
             ] {
-                if said.is_empty() {
-                    *said = known.clone();
+                if reported.is_empty() {
+                    *reported = known.clone();
                 }
             }
         }
@@ -409,7 +409,7 @@ impl ControlState {
             Some(_) if !matches!(factor, 1 | 3 | 5) => refused(Refusal::BadFactor { factor }),
             // What there is already needs no more nodes than there are.
             Some(cluster) if nodes < factor as usize && factor > cluster.replication_factor => {
-                refused(Refusal::TooFewForCopies { factor, nodes })
+                refused(Refusal::TooFewNodesForFactor { factor, nodes })
             }
             Some(cluster) => {
                 cluster.replication_factor = factor;
@@ -433,16 +433,16 @@ impl ControlState {
             return Vec::new();
         }
         self.nodes.remove(&node);
-        self.resting.remove(&node);
+        self.leadership_pauses.remove(&node);
         // Its id never comes back, so nobody will ask how often it was used.
-        self.placed.retain(|(_, of), _| *of != node);
+        self.placement_counts.retain(|(_, of), _| *of != node);
         vec![ControlEffect::Gone { node }]
     }
 
     fn place(
         &mut self,
         id: u32,
-        seen: u64,
+        expected_version: u64,
         voters: &BTreeSet<u64>,
         leader: u64,
         settled: bool,
@@ -450,22 +450,22 @@ impl ControlState {
         let Some(group) = self
             .groups
             .get_mut(&id)
-            .filter(|group| group.version == seen)
+            .filter(|group| group.version == expected_version)
         else {
             return Vec::new();
         };
         if settled {
-            group.before.clear();
+            group.former_peers.clear();
         }
         let mut peers = BTreeSet::new();
         for &node in voters {
             let before = group
-                .before
+                .former_peers
                 .iter()
                 .copied()
                 .find(|peer| node_of(*peer) == node);
             let peer = group.peer_on(node).or(before).unwrap_or_else(|| {
-                let before = self.placed.entry((id, node)).or_default();
+                let before = self.placement_counts.entry((id, node)).or_default();
                 let peer = peer_id(node, *before);
                 *before += 1;
                 peer
@@ -476,11 +476,11 @@ impl ControlState {
             return Vec::new();
         }
         self.version += 1;
-        let mut before = std::mem::take(&mut group.before);
+        let mut before = std::mem::take(&mut group.former_peers);
         before.extend(group.voters.iter().copied());
         before.retain(|peer| !peers.contains(peer));
         *group = Placement {
-            before,
+            former_peers: before,
             version: self.version,
             voters: peers,
             leader,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mail::{Destination, Ulid};
 
 use crate::{
-    Extent, ItemId, LaneKey, LeaseSessionId, RecordChanges, RecordsOutcome, Timestamp, Token,
+    Extent, ItemId, LaneKey, LeaseSessionId, LeaseToken, RecordChanges, RecordsOutcome, Timestamp,
 };
 
 /// One thing that an entry did.
@@ -69,14 +69,14 @@ pub enum Effect {
         /// To whom.
         session: LeaseSessionId,
         /// The fencing number: the index of this entry.
-        token: Token,
+        token: LeaseToken,
         /// When the leader asks `still working?`.
         deadline: Timestamp,
         /// Where it goes, and whose it is.
         lane: LaneKey,
     },
     /// A grant ended: settled, expired, superseded or dropped. The scheduler's counts go down.
-    Ungranted {
+    LeaseEnded {
         /// Which.
         item: ItemId,
         /// Whose it was.
@@ -109,7 +109,7 @@ pub enum Effect {
         version: u32,
     },
     /// Every replica digests rows now; the driver does, as it knows their octets.
-    DigestWanted {
+    DigestRequested {
         /// Where the rows begin.
         from: Arc<[u8]>,
         /// How many at most.
@@ -140,7 +140,7 @@ pub enum Effect {
         /// Which.
         item: ItemId,
         /// From which grant.
-        token: Token,
+        token: LeaseToken,
         /// The answer.
         outcome: SettleOutcome,
     },
@@ -185,7 +185,7 @@ pub struct KeptItem {
     /// Which.
     pub item: ItemId,
     /// Its new fencing number.
-    pub token: Token,
+    pub token: LeaseToken,
     /// When the leader asks `still working?`.
     pub deadline: Timestamp,
     /// Where it goes, and whose it is.

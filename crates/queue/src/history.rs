@@ -1,6 +1,6 @@
 //! The events of an entry. Deriving them reads rows and changes none.
 //!
-//! Each recipient gets one `Accepted` and one final event. Only a success that `corrects` a failure can follow that.
+//! Each recipient gets one `AcceptedPut` and one final event. Only a success that `corrects` a failure can follow that.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use events::{Acceptance, Attempt, Detail, Event, EventId, Kind};
 use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
 use crate::{
-    Item, ItemId, LeaseSessionId, Message, Recipient, RecipientId, RecipientResult, SettleItem,
-    State, Timestamp, Verdict,
+    Item, ItemId, ItemState, LeaseSessionId, Message, Recipient, RecipientId, RecipientResult,
+    SettleItem, Timestamp, Verdict,
 };
 
 /// Collects the events of one entry.
@@ -86,7 +86,7 @@ impl Shard<'_> {
         for (address, (node, detail)) in recipients.iter().zip(shared) {
             self.record(subject, Kind::Accepted, address, node, detail);
         }
-        if let State::Held { reason } = &item.state {
+        if let ItemState::Held { reason } = &item.state {
             self.record_action(subject, Kind::Held, "", reason);
         }
     }
@@ -118,7 +118,7 @@ impl Shard<'_> {
             Verdict::Failed if result.suppressed => Kind::Suppressed,
             Verdict::Failed => Kind::Bounced,
         };
-        let mut attempt = attempt(result, tries(item).saturating_add(1));
+        let mut attempt = attempt(result, attempt_count(item).saturating_add(1));
         attempt.corrects = corrects;
         let node = self.node_of(session);
         self.record(subject, kind, &row.address, node, Detail::Attempt(attempt));
@@ -127,12 +127,12 @@ impl Shard<'_> {
     /// Records that a lease ended without a result.
     pub(crate) fn record_lost_attempt(&mut self, subject: Subject<'_>) {
         let (_, item, _) = subject;
-        let State::Leased { session, .. } = item.state else {
+        let ItemState::Leased { session, .. } = item.state else {
             return;
         };
         for (_, row) in self.open_recipients(subject) {
             let detail = Detail::Attempt(Attempt {
-                number: tries(item).saturating_add(1),
+                number: attempt_count(item).saturating_add(1),
                 text: "the delivery node reported no result; the message may have been sent".into(),
                 ambiguous: true,
                 ..Attempt::default()
@@ -161,7 +161,7 @@ impl Shard<'_> {
     pub(crate) fn record_expired(&mut self, subject: Subject<'_>, settle: Option<&SettleItem>) {
         let (_, item, _) = subject;
         let results = settle.map_or(&[][..], |settle| &settle.results[..]);
-        let number = tries(item).saturating_add(u32::from(!results.is_empty()));
+        let number = attempt_count(item).saturating_add(u32::from(!results.is_empty()));
         for (position, row) in self.open_recipients(subject) {
             let last = results
                 .iter()
@@ -254,7 +254,7 @@ impl Shard<'_> {
 }
 
 /// Attempts so far. Those that reached no host count only until one does.
-fn tries(item: &Item) -> u32 {
+fn attempt_count(item: &Item) -> u32 {
     item.attempts.saturating_add(item.unreached)
 }
 

@@ -9,8 +9,8 @@ use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
 use crate::report::report_key;
 use crate::{
-    DestinationCounts, DueKey, Effect, Ending, InFlight, Item, ItemId, Mark, Message, RecipientId,
-    State, TimerKey, Timestamp, Untold,
+    DestinationCounts, DueKey, Effect, InFlight, Item, ItemId, ItemState, Message, MessageOutcome,
+    PendingAction, PendingDsn, RecipientId, TimerKey, Timestamp,
 };
 
 /// Grants in a row that may end without a word before a person must look: such a message probably kills the node that
@@ -19,7 +19,7 @@ pub const LOST_ATTEMPTS_MAX: u32 = 5;
 
 impl Shard<'_> {
     /// An item and its message, while both live.
-    pub(crate) fn live(&mut self, id: ItemId) -> Option<(Arc<Item>, Arc<Message>)> {
+    pub(crate) fn item_with_message(&mut self, id: ItemId) -> Option<(Arc<Item>, Arc<Message>)> {
         let item = self.rows.items().get(&id)?;
         let message = self.rows.messages().get(&id.message)?;
         Some((item, message))
@@ -27,7 +27,7 @@ impl Shard<'_> {
 
     /// Moves an item from `before` (`None`: it is new) to `after` (`None`: it ends). Says that it left Waiting or its
     /// lease and that it waits; who grants says [`Effect::Granted`] himself.
-    pub(crate) fn place(
+    pub(crate) fn transition(
         &mut self,
         id: ItemId,
         before: Option<&Item>,
@@ -37,7 +37,7 @@ impl Shard<'_> {
         let to_lease = matches!(
             &after,
             Some(Item {
-                state: State::Leased { .. },
+                state: ItemState::Leased { .. },
                 ..
             })
         );
@@ -50,7 +50,7 @@ impl Shard<'_> {
             return;
         };
         match &item.state {
-            State::Waiting { due } => {
+            ItemState::Waiting { due } => {
                 let due = *due;
                 self.rows.due().put(due_key(id, &item, message, due), ());
                 self.rows.timers().put(
@@ -60,9 +60,9 @@ impl Shard<'_> {
                     },
                     (),
                 );
-                self.announce(id, &item, message, due);
+                self.emit_waiting(id, &item, message, due);
             }
-            State::Leased {
+            ItemState::Leased {
                 session,
                 token,
                 deadline,
@@ -75,14 +75,20 @@ impl Shard<'_> {
                     },
                 );
             }
-            State::Held { .. } => self.rows.held().put(id, ()),
-            State::Settled => {}
+            ItemState::Held { .. } => self.rows.held().put(id, ()),
+            ItemState::Settled => {}
         }
         self.rows.items().put(id, item);
     }
 
     /// Says that an item waits.
-    pub(crate) fn announce(&mut self, id: ItemId, item: &Item, message: &Message, due: Timestamp) {
+    pub(crate) fn emit_waiting(
+        &mut self,
+        id: ItemId,
+        item: &Item,
+        message: &Message,
+        due: Timestamp,
+    ) {
         self.emit(Effect::Waiting {
             item: id,
             lane: item.lane(message),
@@ -93,7 +99,7 @@ impl Shard<'_> {
 
     fn leave(&mut self, id: ItemId, item: &Item, message: &Message, to_lease: bool) {
         match &item.state {
-            State::Waiting { due } => {
+            ItemState::Waiting { due } => {
                 self.rows.due().delete(&due_key(id, item, message, *due));
                 self.rows.timers().delete(&TimerKey {
                     at: item.timer,
@@ -106,15 +112,15 @@ impl Shard<'_> {
                     });
                 }
             }
-            State::Leased { session, .. } => {
+            ItemState::Leased { session, .. } => {
                 self.rows.inflight().delete(&(*session, id));
-                self.emit(Effect::Ungranted {
+                self.emit(Effect::LeaseEnded {
                     item: id,
                     session: *session,
                 });
             }
-            State::Held { .. } => self.rows.held().delete(&id),
-            State::Settled => {}
+            ItemState::Held { .. } => self.rows.held().delete(&id),
+            ItemState::Settled => {}
         }
     }
 
@@ -147,19 +153,25 @@ impl Shard<'_> {
     fn counters<'c>(
         &'c mut self,
         counts: &'c mut DestinationCounts,
-        state: &State,
+        state: &ItemState,
     ) -> Option<(&'c mut u64, &'c mut u64)> {
         match state {
-            State::Waiting { .. } => Some((&mut counts.waiting, &mut self.state.waiting)),
-            State::Leased { .. } => Some((&mut counts.leased, &mut self.state.leased)),
-            State::Held { .. } => Some((&mut counts.held, &mut self.state.held)),
-            State::Settled => None,
+            ItemState::Waiting { .. } => Some((&mut counts.waiting, &mut self.state.waiting)),
+            ItemState::Leased { .. } => Some((&mut counts.leased, &mut self.state.leased)),
+            ItemState::Held { .. } => Some((&mut counts.held, &mut self.state.held)),
+            ItemState::Settled => None,
         }
     }
 
     /// An item ends; with the last one its message does.
-    pub(crate) fn end_item(&mut self, id: ItemId, item: &Item, message: &Message, ending: Ending) {
-        self.place(id, Some(item), None, message);
+    pub(crate) fn end_item(
+        &mut self,
+        id: ItemId,
+        item: &Item,
+        message: &Message,
+        ending: MessageOutcome,
+    ) {
+        self.transition(id, Some(item), None, message);
         for number in 0..item.recipients {
             self.rows
                 .recipients()
@@ -175,34 +187,34 @@ impl Shard<'_> {
         }
         let mut row = (*row).clone();
         (row.items_left, row.ending) = (row.items_left - 1, ending);
-        if let Some(untold) = row.untold {
-            let left = Untold {
-                recipients: untold.recipients.saturating_sub(item.untold),
-                items: untold.items - u32::from(item.state == State::Settled),
+        if let Some(untold) = row.pending_dsn {
+            let left = PendingDsn {
+                recipients: untold.recipients.saturating_sub(item.unreported),
+                items: untold.items - u32::from(item.state == ItemState::Settled),
                 due: untold.due,
             };
-            self.set_untold(id.message, &mut row, left);
+            self.set_pending_dsn(id.message, &mut row, left);
         }
         self.rows.messages().put(id.message, row);
     }
 
     /// The last item of a message ended.
-    pub(crate) fn finish(&mut self, id: Ulid, message: &Message, ending: Ending) {
+    pub(crate) fn finish(&mut self, id: Ulid, message: &Message, ending: MessageOutcome) {
         self.rows.messages().delete(&id);
         self.state.messages = self.state.messages.saturating_sub(1);
         self.state.bytes = self.state.bytes.saturating_sub(message.size);
-        if let Some(untold) = message.untold {
+        if let Some(untold) = message.pending_dsn {
             self.rows.timers().delete(&report_key(id, untold.due));
         }
         for extent in &message.body {
             self.emit(Effect::BodyDropped(*extent));
         }
-        self.remember(id, message, ending);
+        self.retain_for_dedupe(id, message, ending);
         self.emit(Effect::Finished { message: id });
     }
 
     /// A lease or a hold ends and something of the item is left: a mark acts now, else it waits until `due`.
-    pub(crate) fn wait_or_mark(
+    pub(crate) fn requeue_or_apply_mark(
         &mut self,
         id: ItemId,
         before: &Item,
@@ -210,20 +222,22 @@ impl Shard<'_> {
         message: &Message,
         due: Timestamp,
     ) {
-        match item.mark.take() {
-            Some(Mark::Drop) => {
+        match item.pending_action.take() {
+            Some(PendingAction::Drop) => {
                 let reason = "an administrator dropped it during an attempt";
                 self.record_action((id, &item, message), Kind::Dropped, "", reason);
-                self.end_item(id, before, message, Ending::Dropped);
+                self.end_item(id, before, message, MessageOutcome::Dropped);
             }
-            Some(Mark::Hold { reason }) => self.hold(id, before, item, message, "", reason),
+            Some(PendingAction::Hold { reason }) => {
+                self.hold(id, before, item, message, "", reason)
+            }
             None => {
                 // Nothing is due before now, and nothing waits past its expiry, where it would only be expired.
                 let due = due.min(message.expires).max(self.now);
                 item.owner = item.owner.filter(|_| !planted(Mutation::OwnerForgotten));
                 self.record_retry(id, due);
-                item.state = State::Waiting { due };
-                self.place(id, Some(before), Some(item), message);
+                item.state = ItemState::Waiting { due };
+                self.transition(id, Some(before), Some(item), message);
             }
         }
     }
@@ -238,8 +252,8 @@ impl Shard<'_> {
         reason: Arc<str>,
     ) {
         self.record_action((id, &item, message), Kind::Held, actor, &reason);
-        item.state = State::Held { reason };
-        self.place(id, Some(before), Some(item), message);
+        item.state = ItemState::Held { reason };
+        self.transition(id, Some(before), Some(item), message);
     }
 
     /// A grant ended without a word: the node may have delivered it or not.
@@ -256,12 +270,16 @@ impl Shard<'_> {
             why: "lost attempt",
         });
         self.record_lost_attempt((id, &item, message));
-        item.lost = item.lost.saturating_add(1);
-        if item.mark.is_none() && item.lost >= LOST_ATTEMPTS_MAX {
+        item.lost_attempts = item.lost_attempts.saturating_add(1);
+        if item.pending_action.is_none() && item.lost_attempts >= LOST_ATTEMPTS_MAX {
             return self.hold(id, before, item, message, "", "lost attempts".into());
         }
-        let due = if item.lost == 1 { self.now } else { retry };
-        self.wait_or_mark(id, before, item, message, due);
+        let due = if item.lost_attempts == 1 {
+            self.now
+        } else {
+            retry
+        };
+        self.requeue_or_apply_mark(id, before, item, message, due);
     }
 }
 

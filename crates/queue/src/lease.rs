@@ -8,8 +8,8 @@ use mail::Ulid;
 use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
 use crate::{
-    Effect, GrantBatch, InFlight, Item, ItemId, KeptItem, LeaseSession, LeaseSessionId,
-    OpenSession, State, Timestamp, Token, Window,
+    Effect, GrantBatch, InFlight, Item, ItemId, ItemState, KeptItem, LeaseBatch, LeaseSession,
+    LeaseSessionId, LeaseToken, OpenSession, Timestamp,
 };
 
 /// Rows that one read of a table takes.
@@ -18,7 +18,7 @@ const PAGE_ROWS: usize = 256;
 impl Shard<'_> {
     pub(crate) fn open_session(&mut self, open: &OpenSession) {
         let session = LeaseSessionId(self.index);
-        let ordered = self.knows(crate::version::OPENS_IN_ORDER);
+        let ordered = self.supports_version(crate::version::OPENS_IN_ORDER);
         let superseded = self.superseded_by(open, session);
         // It was under way for so long that a later request, or a later process, was there first. It must not end that one's
         // lease session: the node would not know, and send final dots for items that are granted elsewhere.
@@ -89,23 +89,23 @@ impl Shard<'_> {
     ) {
         let past_dot: BTreeSet<ItemId> = open.past_dot.iter().copied().collect();
         let handed_back: BTreeSet<ItemId> = open.handed_back.iter().copied().collect();
-        let token = Token(self.index);
+        let token = LeaseToken(self.index);
         for id in self.in_flight(older) {
-            let Some((before, message)) = self.live(id) else {
+            let Some((before, message)) = self.item_with_message(id) else {
                 continue;
             };
-            let State::Leased { deadline, .. } = before.state else {
+            let ItemState::Leased { deadline, .. } = before.state else {
                 continue;
             };
             let mut item = (*before).clone();
             if past_dot.contains(&id) {
-                item.state = State::Leased {
+                item.state = ItemState::Leased {
                     session,
                     token,
                     deadline,
                 };
                 let lane = item.lane(&message);
-                self.place(id, Some(&before), Some(item), &message);
+                self.transition(id, Some(&before), Some(item), &message);
                 kept.push(KeptItem {
                     item: id,
                     token,
@@ -113,7 +113,7 @@ impl Shard<'_> {
                     lane,
                 });
             } else if handed_back.contains(&id) {
-                self.wait_or_mark(id, &before, item, &message, self.now);
+                self.requeue_or_apply_mark(id, &before, item, &message, self.now);
             } else {
                 self.lose_attempt(id, &before, item, &message, open.retry);
             }
@@ -126,11 +126,11 @@ impl Shard<'_> {
     }
 
     pub(crate) fn expire_session(&mut self, session: LeaseSessionId, retry: Timestamp) {
-        if !self.session_lives(session) {
+        if !self.session_exists(session) {
             return;
         }
         for id in self.in_flight(session) {
-            let Some((before, message)) = self.live(id) else {
+            let Some((before, message)) = self.item_with_message(id) else {
                 continue;
             };
             if planted(Mutation::SessionsLeaveItems) {
@@ -170,9 +170,9 @@ impl Shard<'_> {
         }
     }
 
-    pub(crate) fn window(&mut self, window: &Window) {
+    pub(crate) fn window(&mut self, window: &LeaseBatch) {
         for session in &window.keepalives {
-            if self.session_lives(*session) {
+            if self.session_exists(*session) {
                 self.emit(Effect::KeptAlive { session: *session });
             }
         }
@@ -180,7 +180,7 @@ impl Shard<'_> {
             self.extend(batch);
         }
         for batch in &window.grants {
-            let lives = self.session_lives(batch.session);
+            let lives = self.session_exists(batch.session);
             for (id, deadline) in &batch.items {
                 self.grant(*id, batch.session, lives, *deadline);
             }
@@ -188,22 +188,22 @@ impl Shard<'_> {
     }
 
     fn grant(&mut self, id: ItemId, session: LeaseSessionId, lives: bool, deadline: Timestamp) {
-        let Some((before, message)) = self.live(id) else {
+        let Some((before, message)) = self.item_with_message(id) else {
             return self.emit(Effect::GrantSkipped { item: id, session });
         };
         let due = match before.state {
-            State::Waiting { due } => due,
+            ItemState::Waiting { due } => due,
             _ => return self.emit(Effect::GrantSkipped { item: id, session }),
         };
         // An item can have been granted, deferred and waiting again since the leader picked it: nothing goes out
         // before it is due.
         if !lives || (due > self.now && !planted(Mutation::GrantEarly)) {
             self.emit(Effect::GrantSkipped { item: id, session });
-            return self.announce(id, &before, &message, due);
+            return self.emit_waiting(id, &before, &message, due);
         }
-        let token = Token(self.index);
+        let token = LeaseToken(self.index);
         let item = Item {
-            state: State::Leased {
+            state: ItemState::Leased {
                 session,
                 token,
                 deadline,
@@ -211,7 +211,7 @@ impl Shard<'_> {
             ..(*before).clone()
         };
         let lane = item.lane(&message);
-        self.place(id, Some(&before), Some(item), &message);
+        self.transition(id, Some(&before), Some(item), &message);
         self.emit(Effect::Granted {
             item: id,
             session,
@@ -227,7 +227,7 @@ impl Shard<'_> {
             let Some(before) = self.rows.items().get(id) else {
                 continue;
             };
-            let State::Leased { session, token, .. } = before.state else {
+            let ItemState::Leased { session, token, .. } = before.state else {
                 continue;
             };
             if session != batch.session {
@@ -235,7 +235,7 @@ impl Shard<'_> {
             }
             let deadline = *deadline;
             let item = Item {
-                state: State::Leased {
+                state: ItemState::Leased {
                     session,
                     token,
                     deadline,

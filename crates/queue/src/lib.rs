@@ -42,15 +42,15 @@ pub mod view;
 
 pub use append::DEDUPE_MS;
 pub use apply::{apply, apply_with_events};
-pub use cluster_id::{ClusterId, NotACluster};
+pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use command::*;
 pub use effect::*;
 pub use item::LOST_ATTEMPTS_MAX;
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
-pub use record_quota::{LIST_OCTETS_MAX, USAGE_PREFIX};
+pub use record_quota::{LIST_BYTES_MAX, USAGE_PREFIX};
 pub use records::*;
-pub use report::GATHER_MS;
+pub use report::DSN_BATCH_DELAY_MS;
 pub use row::*;
 pub use rows::{MemoryRows, Rows, Table};
 pub use upload::{CHUNKS_MAX, UPLOAD_IDLE_MS};

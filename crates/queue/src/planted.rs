@@ -28,7 +28,7 @@ pub enum Mutation {
     OwnerForgotten,
     /// What is to begin held is due at once.
     HoldIgnored,
-    /// A report that the queue wrote gets no `Accepted` event.
+    /// A report that the queue wrote gets no `AcceptedPut` event.
     ReportWithoutEvent,
     /// A hold gets no event.
     HoldWithoutEvent,

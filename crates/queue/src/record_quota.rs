@@ -12,7 +12,7 @@ use crate::{Record, RecordBatch, Rows};
 
 /// Octets of one tenant's suppression list, divided evenly among the shards. A million entries with long notes fit, and the
 /// shortest ones fill less than half of [`crate::RECORDS_MAX`].
-pub const LIST_OCTETS_MAX: u64 = 1 << 30;
+pub const LIST_BYTES_MAX: u64 = 1 << 30;
 
 /// Only `apply` writes the rows below this prefix. They do not count as records, and watchers hear of no changes to them.
 pub const USAGE_PREFIX: &[u8] = b"usage/";
@@ -21,21 +21,23 @@ pub const USAGE_PREFIX: &[u8] = b"usage/";
 const RECORD_OVERHEAD: usize = 256;
 
 /// The only records that tenants write themselves.
-const LISTS: &[u8] = b"suppression/";
+const SUPPRESSION_PREFIX: &[u8] = b"suppression/";
 
 fn tenant_of(key: &[u8]) -> Option<&[u8]> {
-    key.strip_prefix(LISTS)?
-        .split(|octet| *octet == b'/')
+    key.strip_prefix(SUPPRESSION_PREFIX)?
+        .split(|byte| *byte == b'/')
         .next()
 }
 
 fn usage_key(tenant: &[u8]) -> Bytes {
-    [USAGE_PREFIX, LISTS, tenant, &b"/"[..]].concat().into()
+    [USAGE_PREFIX, SUPPRESSION_PREFIX, tenant, &b"/"[..]]
+        .concat()
+        .into()
 }
 
 fn usage(row: Option<&Record>) -> u64 {
     row.and_then(|row| row.value.first_chunk::<8>())
-        .map_or(0, |octets| u64::from_be_bytes(*octets))
+        .map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 fn growth(key: &[u8], old: Option<&Record>, new: Option<&Bytes>) -> i64 {

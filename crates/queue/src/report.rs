@@ -1,6 +1,6 @@
 //! Reports on recipients: they are gathered, so that the sender of a message to thirty dead domains hears of it once.
 //!
-//! The entry that ends a recipient marks it as untold. An item that has such recipients and no others becomes [`State::Settled`], and its
+//! The entry that ends a recipient marks it as untold. An item that has such recipients and no others becomes [`ItemState::Settled`], and its
 //! message says when the report is due. [`Command::Report`](crate::Command::Report) brings the report and removes the marks in one entry.
 //! So the sender hears of each recipient once, also when the leader changes in between.
 
@@ -9,24 +9,24 @@ use mail::Ulid;
 use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
 use crate::{
-    Effect, Ending, Item, ItemId, Message, MessageReport, Recipient, RecipientId, RecipientResult,
-    ReportedItem, SettleItem, State, TimerKey, Timestamp, Untold, Verdict, version,
+    Effect, Item, ItemId, ItemState, Message, MessageOutcome, MessageReport, PendingDsn, Recipient,
+    RecipientId, RecipientResult, ReportedItem, SettleItem, TimerKey, Timestamp, Verdict, version,
 };
 
 /// How long the first recipient that ended waits for the others, ms: most refusals of a message come within seconds, and nobody
 /// misses half a minute of a report.
-pub const GATHER_MS: u64 = 30_000;
+pub const DSN_BATCH_DELAY_MS: u64 = 30_000;
 
 impl Shard<'_> {
     /// Whether the sender of a message hears of its recipients by reports of this kind.
-    pub(crate) fn gathers(&self, message: &Message) -> bool {
-        self.knows(version::GATHERED_REPORTS)
+    pub(crate) fn batches_dsns(&self, message: &Message) -> bool {
+        self.supports_version(version::GATHERED_REPORTS)
             && !message.is_report
             && !message.return_path.is_empty()
     }
 
     /// Whether the sender is to hear of this result (RFC 3461 section 4.1). `message`: of a sender that hears.
-    pub(crate) fn is_to_be_told(
+    pub(crate) fn needs_dsn(
         &mut self,
         id: RecipientId,
         message: &Message,
@@ -51,7 +51,7 @@ impl Shard<'_> {
     }
 
     /// The recipients of an item that are still open end here: they are given up.
-    pub(crate) fn give_up_open(&mut self, id: ItemId, item: &mut Item) {
+    pub(crate) fn fail_open_recipients(&mut self, id: ItemId, item: &mut Item) {
         item.recipients_left = 0;
         let first = RecipientId {
             item: id,
@@ -66,9 +66,9 @@ impl Shard<'_> {
             if row.is_ended() || notify.is_some_and(|notify| !notify.failure) {
                 continue;
             }
-            item.untold += 1;
+            item.unreported += 1;
             let row = Recipient {
-                untold: Some(self.now),
+                unreported_since: Some(self.now),
                 ..(*row).clone()
             };
             self.rows.recipients().put(key, row);
@@ -82,23 +82,29 @@ impl Shard<'_> {
         before: &Item,
         item: Item,
         message: &Message,
-        ending: Ending,
+        ending: MessageOutcome,
     ) {
-        if item.untold == 0 {
+        if item.unreported == 0 {
             return self.end_item(id, before, message, ending);
         }
-        let more = item.untold - before.untold;
+        let more = item.unreported - before.unreported;
         let item = Item {
-            state: State::Settled,
-            mark: None,
+            state: ItemState::Settled,
+            pending_action: None,
             ..item
         };
-        self.place(id, Some(before), Some(item), message);
-        self.gather(id.message, more, 1, ending);
+        self.transition(id, Some(before), Some(item), message);
+        self.add_to_pending_dsn(id.message, more, 1, ending);
     }
 
     /// So many recipients, and whole items, more are to be told of.
-    pub(crate) fn gather(&mut self, id: Ulid, recipients: u32, items: u32, ending: Ending) {
+    pub(crate) fn add_to_pending_dsn(
+        &mut self,
+        id: Ulid,
+        recipients: u32,
+        items: u32,
+        ending: MessageOutcome,
+    ) {
         if recipients + items == 0 {
             return;
         }
@@ -107,28 +113,28 @@ impl Shard<'_> {
         };
         let mut row = (*row).clone();
         row.ending = row.ending.max(ending);
-        let mut untold = row.untold.unwrap_or(Untold {
+        let mut pending = row.pending_dsn.unwrap_or(PendingDsn {
             recipients: 0,
             items: 0,
-            due: self.now.plus(GATHER_MS),
+            due: self.now.plus(DSN_BATCH_DELAY_MS),
         });
-        untold.recipients += recipients;
-        untold.items += items;
+        pending.recipients += recipients;
+        pending.items += items;
         if planted(Mutation::ReportLate) {
-            untold.due = self.now.plus(GATHER_MS);
+            pending.due = self.now.plus(DSN_BATCH_DELAY_MS);
         }
-        self.set_untold(id, &mut row, untold);
+        self.set_pending_dsn(id, &mut row, pending);
         self.rows.messages().put(id, row);
     }
 
     /// What is to be told of a message, and when: at once where nothing of it is left to wait for.
-    pub(crate) fn set_untold(&mut self, id: Ulid, row: &mut Message, mut untold: Untold) {
-        if untold.items == row.items_left || planted(Mutation::ReportEarly) {
-            untold.due = untold.due.min(self.now);
+    pub(crate) fn set_pending_dsn(&mut self, id: Ulid, row: &mut Message, mut pending: PendingDsn) {
+        if pending.items == row.items_left || planted(Mutation::ReportEarly) {
+            pending.due = pending.due.min(self.now);
         }
-        let after = (untold.recipients > 0).then_some(untold);
-        let before = std::mem::replace(&mut row.untold, after);
-        let due = |untold: Option<Untold>| untold.map(|untold| untold.due);
+        let after = (pending.recipients > 0).then_some(pending);
+        let before = std::mem::replace(&mut row.pending_dsn, after);
+        let due = |pending: Option<PendingDsn>| pending.map(|pending| pending.due);
         if due(before) == due(after) {
             return;
         }
@@ -153,7 +159,7 @@ impl Shard<'_> {
             false => report
                 .items
                 .iter()
-                .all(|item| self.is_untold(item, report.message)),
+                .all(|item| self.is_unreported(item, report.message)),
         };
         // A former leader's entry came before, or a person was faster.
         let stale = !holds && !planted(Mutation::StaleReport);
@@ -168,33 +174,33 @@ impl Shard<'_> {
             match report.delayed {
                 true if planted(Mutation::NoticeRepeated) => {}
                 true => self.note_delay(id),
-                false => self.told(id, &item.recipients),
+                false => self.mark_reported(id, &item.recipients),
             }
         }
         self.append_reports(&report.reports, &message);
     }
 
-    fn is_untold(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
+    fn is_unreported(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
         let item = ItemId {
             message,
             number: reported.number,
         };
         let recipients = self.rows.recipients();
-        let mut told = reported.recipients.iter();
+        let mut numbers = reported.recipients.iter();
         !reported.recipients.is_empty()
             && reported.recipients.is_sorted_by(|a, b| a < b)
-            && told.all(|number| {
+            && numbers.all(|number| {
                 let row = recipients.get(&RecipientId {
                     item,
                     number: *number,
                 });
-                row.is_some_and(|row| row.untold.is_some())
+                row.is_some_and(|row| row.unreported_since.is_some())
             })
     }
 
     /// The sender hears of these recipients by this entry.
-    fn told(&mut self, id: ItemId, recipients: &[u32]) {
-        let Some((before, message)) = self.live(id) else {
+    fn mark_reported(&mut self, id: ItemId, recipients: &[u32]) {
+        let Some((before, message)) = self.item_with_message(id) else {
             return;
         };
         if planted(Mutation::ToldAgain) {
@@ -207,38 +213,41 @@ impl Shard<'_> {
             };
             if let Some(row) = self.rows.recipients().get(&key) {
                 let row = Recipient {
-                    untold: None,
+                    unreported_since: None,
                     ..(*row).clone()
                 };
                 self.rows.recipients().put(key, row);
             }
         }
-        self.less_to_tell(id, &before, &message, recipients.len() as u32);
+        self.reduce_unreported(id, &before, &message, recipients.len() as u32);
     }
 
     /// So many recipients of an item need not be told of any more.
-    fn less_to_tell(&mut self, id: ItemId, before: &Item, message: &Message, recipients: u32) {
+    fn reduce_unreported(&mut self, id: ItemId, before: &Item, message: &Message, recipients: u32) {
         let item = Item {
-            untold: before.untold.saturating_sub(recipients),
+            unreported: before.unreported.saturating_sub(recipients),
             ..before.clone()
         };
-        if item.state == State::Settled && item.untold == 0 {
-            return self.end_item(id, before, message, Ending::Delivered);
+        if item.state == ItemState::Settled && item.unreported == 0 {
+            return self.end_item(id, before, message, MessageOutcome::Delivered);
         }
         self.rows.items().put(id, item);
-        let Some(mut untold) = message.untold else {
+        let Some(mut pending) = message.pending_dsn else {
             return;
         };
         let mut row = message.clone();
-        untold.recipients = untold.recipients.saturating_sub(recipients);
-        self.set_untold(id.message, &mut row, untold);
+        pending.recipients = pending.recipients.saturating_sub(recipients);
+        self.set_pending_dsn(id.message, &mut row, pending);
         self.rows.messages().put(id.message, row);
     }
 
     /// A success that comes late is a fact: nobody is told of a failure that was none. True where that was to be told.
     pub(crate) fn undo_failures(&mut self, settle: &SettleItem) -> bool {
         let (id, results) = (settle.item, &settle.results);
-        let Some((before, message)) = self.live(id).filter(|(item, _)| item.untold > 0) else {
+        let Some((before, message)) = self
+            .item_with_message(id)
+            .filter(|(item, _)| item.unreported > 0)
+        else {
             return false;
         };
         let mut undone = 0;
@@ -251,12 +260,12 @@ impl Shard<'_> {
             let row = self.rows.recipients().get(&key);
             let failed = |row: &Recipient| {
                 let verdict = row.result.as_ref().map(|result| result.verdict);
-                row.untold.is_some() && verdict != Some(Verdict::Delivered)
+                row.unreported_since.is_some() && verdict != Some(Verdict::Delivered)
             };
             if let Some(row) = row.filter(|row| failed(row)) {
                 let row = Recipient {
                     result: Some(result.stored()),
-                    untold: None,
+                    unreported_since: None,
                     ..(*row).clone()
                 };
                 self.rows.recipients().put(key, row);
@@ -265,7 +274,7 @@ impl Shard<'_> {
             }
         }
         if undone > 0 {
-            self.less_to_tell(id, &before, &message, undone);
+            self.reduce_unreported(id, &before, &message, undone);
         }
         undone > 0
     }
@@ -276,14 +285,14 @@ impl Shard<'_> {
             number: reported.number,
         });
         item.is_some_and(|item| {
-            let waits = matches!(item.state, State::Waiting { .. });
+            let waits = matches!(item.state, ItemState::Waiting { .. });
             waits && !item.notice_sent && self.now >= item.timer
         })
     }
 
     /// The sender hears of the delay by this entry.
     pub(crate) fn note_delay(&mut self, id: ItemId) {
-        let Some((before, message)) = self.live(id) else {
+        let Some((before, message)) = self.item_with_message(id) else {
             return;
         };
         let item = Item {

@@ -123,13 +123,13 @@ impl Policy {
     }
 
     /// The retry time for a lease session's lost items after the first loss (see [`crate::Command::ExpireSession`]).
-    pub fn lost(&self, now: Timestamp, jitter: f64) -> Timestamp {
-        now.plus(self.spread(self.first_ms, jitter))
+    pub fn lost_attempt_retry_at(&self, now: Timestamp, jitter: f64) -> Timestamp {
+        now.plus(self.add_jitter(self.first_ms, jitter))
     }
 
     /// What lies at least between an attempt like this one and a retry that is drawn back to expiry: the first delay of its
     /// schedule. No more than half the lifetime, so that a first delay of nearly all of it leaves a second attempt.
-    fn least_ms(&self, history: History) -> u64 {
+    fn min_delay_ms(&self, history: AttemptHistory) -> u64 {
         let first = match history.unreached {
             0 => self.first_ms,
             _ => self.unreached_first_ms,
@@ -147,7 +147,7 @@ impl Policy {
     }
 
     /// Jitter only adds.
-    fn spread(&self, delay_ms: u64, jitter: f64) -> u64 {
+    fn add_jitter(&self, delay_ms: u64, jitter: f64) -> u64 {
         let jitter = if jitter.is_finite() {
             jitter.clamp(0.0, 1.0)
         } else {
@@ -161,7 +161,7 @@ impl Policy {
 
 /// What was tried, the attempt that just ended included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct History {
+pub struct AttemptHistory {
     /// Attempts in which a host was offered the message.
     pub attempts: u32,
     /// Attempts in a row in which no host took a session; 0 after one in which one did.
@@ -172,7 +172,7 @@ pub struct History {
 
 /// The decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Next {
+pub enum RetryDecision {
     /// Due again then.
     Retry(Timestamp),
     /// The rest fails now.
@@ -186,29 +186,29 @@ pub enum Next {
 /// soon would only find what it found.
 pub fn next(
     policy: &Policy,
-    history: History,
+    history: AttemptHistory,
     now: Timestamp,
     expires: Timestamp,
     jitter: f64,
-) -> Next {
+) -> RetryDecision {
     if now >= expires {
-        return Next::GiveUp;
+        return RetryDecision::GiveUp;
     }
     let delay = if history.unreached > 0 {
-        doubled(
+        exponential_backoff(
             policy.unreached_first_ms,
             history.unreached,
             policy.unreached_max_ms,
         )
     } else {
-        doubled(policy.first_ms, history.attempts, policy.max_ms)
+        exponential_backoff(policy.first_ms, history.attempts, policy.max_ms)
     };
     let delay = if history.ambiguous {
         delay.max(policy.ambiguous_ms)
     } else {
         delay
     };
-    within(policy, history, now, expires, delay, jitter)
+    retry_before(policy, history, now, expires, delay, jitter)
 }
 
 /// As [`next`], for mail that expired before it could be delivered, which it can `since` then: it is tried for
@@ -216,40 +216,42 @@ pub fn next(
 /// time that has passed.
 pub fn next_overdue(
     policy: &Policy,
-    history: History,
+    history: AttemptHistory,
     now: Timestamp,
     since: Timestamp,
     jitter: f64,
-) -> Next {
+) -> RetryDecision {
     let end = since.plus(policy.overdue_ms());
     if now >= end {
-        return Next::GiveUp;
+        return RetryDecision::GiveUp;
     }
-    let delay = policy.least_ms(history).max(now.0.saturating_sub(since.0));
-    within(policy, history, now, end, delay, jitter)
+    let delay = policy
+        .min_delay_ms(history)
+        .max(now.0.saturating_sub(since.0));
+    retry_before(policy, history, now, end, delay, jitter)
 }
 
 /// After `delay`, or at the `end`, or not at all.
-fn within(
+fn retry_before(
     policy: &Policy,
-    history: History,
+    history: AttemptHistory,
     now: Timestamp,
     end: Timestamp,
     delay: u64,
     jitter: f64,
-) -> Next {
-    let at = now.plus(policy.spread(delay, jitter).max(1));
+) -> RetryDecision {
+    let at = now.plus(policy.add_jitter(delay, jitter).max(1));
     if at <= end {
-        Next::Retry(at)
-    } else if now.plus(policy.least_ms(history)) <= end {
-        Next::Retry(end)
+        RetryDecision::Retry(at)
+    } else if now.plus(policy.min_delay_ms(history)) <= end {
+        RetryDecision::Retry(end)
     } else {
-        Next::GiveUp
+        RetryDecision::GiveUp
     }
 }
 
 /// The delay after the `nth` attempt.
-fn doubled(first_ms: u64, nth: u32, max_ms: u64) -> u64 {
+fn exponential_backoff(first_ms: u64, nth: u32, max_ms: u64) -> u64 {
     let doublings = nth.saturating_sub(1).min(32);
     first_ms.saturating_mul(1 << doublings).min(max_ms)
 }
@@ -260,21 +262,21 @@ mod tests {
 
     use super::*;
 
-    fn delays(policy: &Policy, history: impl Fn(u32) -> History) -> Vec<u64> {
+    fn delays(policy: &Policy, history: impl Fn(u32) -> AttemptHistory) -> Vec<u64> {
         let far = Timestamp(u64::MAX);
         (1..9)
             .map(|n| match next(policy, history(n), Timestamp(0), far, 0.0) {
-                Next::Retry(at) => at.0 / MINUTE_MS,
-                Next::GiveUp => 0,
+                RetryDecision::Retry(at) => at.0 / MINUTE_MS,
+                RetryDecision::GiveUp => 0,
             })
             .collect()
     }
 
     #[test]
     fn delays_double_from_five_minutes_to_four_hours() {
-        let reached = |attempts| History {
+        let reached = |attempts| AttemptHistory {
             attempts,
-            ..History::default()
+            ..AttemptHistory::default()
         };
         assert_eq!(
             delays(&Policy::default(), reached),
@@ -283,8 +285,8 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_are_not_reached_are_tried_sooner_on_a_schedule_of_their_own() {
-        let unreached = |unreached| History {
+    fn unreachable_hosts_use_a_faster_schedule() {
+        let unreached = |unreached| AttemptHistory {
             attempts: 7,
             unreached,
             ambiguous: false,
@@ -297,7 +299,7 @@ mod tests {
 
     #[test]
     fn an_ambiguous_end_waits_longer() {
-        let ambiguous = |attempts| History {
+        let ambiguous = |attempts| AttemptHistory {
             attempts,
             unreached: 0,
             ambiguous: true,
@@ -311,32 +313,35 @@ mod tests {
     #[test]
     fn the_last_attempt_is_at_expiry_and_then_it_gives_up() {
         let policy = Policy::default();
-        let history = History {
+        let history = AttemptHistory {
             attempts: 30,
-            ..History::default()
+            ..AttemptHistory::default()
         };
         let expires = Timestamp(policy.lifetime_ms);
         let near = Timestamp(policy.lifetime_ms - HOUR_MS);
         assert_eq!(
             next(&policy, history, near, expires, 0.5),
-            Next::Retry(expires)
+            RetryDecision::Retry(expires)
         );
-        assert_eq!(next(&policy, history, expires, expires, 0.5), Next::GiveUp);
+        assert_eq!(
+            next(&policy, history, expires, expires, 0.5),
+            RetryDecision::GiveUp
+        );
     }
 
     /// An attempt 1 ms before expiry was repeated 1 ms later.
     #[test]
-    fn a_retry_is_not_drawn_back_to_an_expiry_that_is_nearer_than_the_first_delay() {
+    fn no_final_retry_if_expiry_is_within_the_first_delay() {
         let policy = Policy::default();
-        let reached = History {
+        let reached = AttemptHistory {
             attempts: 30,
-            ..History::default()
+            ..AttemptHistory::default()
         };
-        let unreached = History {
+        let unreached = AttemptHistory {
             unreached: 9,
             ..reached
         };
-        let ambiguous = History {
+        let ambiguous = AttemptHistory {
             ambiguous: true,
             ..reached
         };
@@ -350,9 +355,9 @@ mod tests {
                 let now = Timestamp(policy.lifetime_ms - left_ms);
                 next(&policy, history, now, expires, 0.0)
             };
-            assert_eq!(at(least_ms), Next::Retry(expires), "{history:?}");
-            assert_eq!(at(least_ms - 1), Next::GiveUp, "{history:?}");
-            assert_eq!(at(1), Next::GiveUp, "{history:?}");
+            assert_eq!(at(least_ms), RetryDecision::Retry(expires), "{history:?}");
+            assert_eq!(at(least_ms - 1), RetryDecision::GiveUp, "{history:?}");
+            assert_eq!(at(1), RetryDecision::GiveUp, "{history:?}");
         }
     }
 
@@ -363,19 +368,19 @@ mod tests {
             lifetime_ms: HOUR_MS,
             ..Policy::default()
         };
-        let first = History {
+        let first = AttemptHistory {
             attempts: 1,
-            ..History::default()
+            ..AttemptHistory::default()
         };
         let (now, expires) = (Timestamp(MINUTE_MS), Timestamp(HOUR_MS));
         assert_eq!(
             next(&policy, first, now, expires, 0.0),
-            Next::Retry(expires)
+            RetryDecision::Retry(expires)
         );
     }
 
     #[test]
-    fn the_defaults_are_valid_and_nonsense_is_told() {
+    fn defaults_are_valid_and_invalid_policies_are_rejected() {
         let policy = Policy::default();
         assert_eq!(policy.validate(), Ok(()));
         assert_eq!(
@@ -419,44 +424,47 @@ mod tests {
     #[test]
     fn jitter_only_adds() {
         let policy = Policy::default();
-        let first = History {
+        let first = AttemptHistory {
             attempts: 1,
-            ..History::default()
+            ..AttemptHistory::default()
         };
         let after = |jitter| match next(&policy, first, Timestamp(0), Timestamp(u64::MAX), jitter) {
-            Next::Retry(at) => at.0,
-            Next::GiveUp => 0,
+            RetryDecision::Retry(at) => at.0,
+            RetryDecision::GiveUp => 0,
         };
         assert_eq!(after(-1.0), 300_000);
         assert_eq!(after(0.0), 300_000);
         assert_eq!(after(1.0), 330_000);
-        assert_eq!(policy.lost(Timestamp(0), -1.0), Timestamp(300_000));
+        assert_eq!(
+            policy.lost_attempt_retry_at(Timestamp(0), -1.0),
+            Timestamp(300_000)
+        );
     }
 
     /// When the attempts of mail are that could be delivered from 0 on, in minutes, if all end like this one.
-    fn overdue_attempts(history: History) -> Vec<u64> {
+    fn overdue_attempts(history: AttemptHistory) -> Vec<u64> {
         let policy = Policy::default();
         let (mut at, mut attempts) = (Timestamp(0), Vec::new());
         loop {
             attempts.push(at.0 / MINUTE_MS);
             match next_overdue(&policy, history, at, Timestamp(0), 0.0) {
-                Next::Retry(next) => at = next,
-                Next::GiveUp => return attempts,
+                RetryDecision::Retry(next) => at = next,
+                RetryDecision::GiveUp => return attempts,
             }
         }
     }
 
     #[test]
     fn overdue_mail_gets_some_attempts_within_the_first_minutes() {
-        let reached = History {
+        let reached = AttemptHistory {
             attempts: 30,
-            ..History::default()
+            ..AttemptHistory::default()
         };
-        let unreached = History {
+        let unreached = AttemptHistory {
             unreached: 9,
             ..reached
         };
-        let ambiguous = History {
+        let ambiguous = AttemptHistory {
             ambiguous: true,
             ..reached
         };
@@ -472,16 +480,16 @@ mod tests {
             left in prop_oneof![1..HOUR_MS, 1u64..1 << 40], jitter: f64,
         ) {
             let policy = Policy::default();
-            let history = History { attempts, unreached, ambiguous };
-            let least = policy.least_ms(history);
+            let history = AttemptHistory { attempts, unreached, ambiguous };
+            let least = policy.min_delay_ms(history);
             let (now, expires) = (Timestamp(now), Timestamp(now + left));
             match next(&policy, history, now, expires, jitter) {
-                Next::Retry(at) => {
+                RetryDecision::Retry(at) => {
                     prop_assert!(at <= expires);
                     prop_assert!(at.0 - now.0 >= least);
                     prop_assert!(at.0 - now.0 <= policy.max_ms + policy.max_ms / 10);
                 }
-                Next::GiveUp => prop_assert!(left < least, "gave up before expiry"),
+                RetryDecision::GiveUp => prop_assert!(left < least, "gave up before expiry"),
             }
         }
     }

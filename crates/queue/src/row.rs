@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
-use mail::{BodyDigest, Destination, Digest, Head, MessageDsn, RecipientDsn, Ulid};
+use mail::{BodyDigest, Destination, Digest, HeadDigest, MessageDsn, RecipientDsn, Ulid};
 
-use crate::{ItemId, LeaseSessionId, Origin, Owner, RecipientResult, Timestamp, Token, Verdict};
+use crate::{
+    ItemId, LeaseSessionId, LeaseToken, Origin, Owner, RecipientResult, Timestamp, Verdict,
+};
 
 /// Where a part of a body lies: in the data of the entry at `index` of this group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,7 +44,7 @@ pub struct Message {
     /// Of the body; where there is a `head`, of what follows it.
     pub digest: Digest,
     /// See [`crate::MessageFacts`].
-    pub head: Option<Head>,
+    pub head: Option<HeadDigest>,
     /// Octets of the header block.
     pub header_size: u32,
     /// BODY=8BITMIME was declared.
@@ -56,7 +58,7 @@ pub struct Message {
     /// A report is never reported on.
     pub is_report: bool,
     /// The worst end of its items so far.
-    pub ending: Ending,
+    pub ending: MessageOutcome,
     /// Who brought it.
     pub origin: Arc<Origin>,
     /// W3C traceparent.
@@ -64,7 +66,7 @@ pub struct Message {
     /// See [`crate::MessageFacts`].
     pub dsn: Option<Arc<MessageDsn>>,
     /// Recipients that ended, and whose sender was not told yet.
-    pub untold: Option<Untold>,
+    pub pending_dsn: Option<PendingDsn>,
 }
 
 impl Message {
@@ -79,10 +81,10 @@ impl Message {
 
 /// What a report will be about, and when it is due: its row in `timers` has [`ItemId::REPORT`] as number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Untold {
+pub struct PendingDsn {
     /// How many.
     pub recipients: u32,
-    /// Items that are [`State::Settled`].
+    /// Items that are [`ItemState::Settled`].
     pub items: u32,
     /// When the sender is told.
     pub due: Timestamp,
@@ -94,15 +96,15 @@ pub struct Item {
     /// Where it goes.
     pub destination: Destination,
     /// What is happening to it.
-    pub state: State,
+    pub state: ItemState,
     /// Attempts that reached a host.
     pub attempts: u32,
     /// Attempts in a row that reached no host; they have a schedule of their own.
     pub unreached: u32,
     /// Grants that ended without a word (see `LOST_ATTEMPTS_MAX`).
-    pub lost: u32,
+    pub lost_attempts: u32,
     /// What is to happen when the present lease ends.
-    pub mark: Option<Mark>,
+    pub pending_action: Option<PendingAction>,
     /// Recipients of the item.
     pub recipients: u32,
     /// Those that are not terminal.
@@ -116,7 +118,7 @@ pub struct Item {
     /// See [`crate::ItemFacts`].
     pub owner: Option<Arc<Owner>>,
     /// Its recipients of which the sender was not told yet.
-    pub untold: u32,
+    pub unreported: u32,
 }
 
 impl Item {
@@ -170,7 +172,7 @@ impl ItemId {
 
 /// The states of an item.
 #[derive(Clone, PartialEq, Debug)]
-pub enum State {
+pub enum ItemState {
     /// For its time, or for a delivery node with room. Its row is in `due`.
     Waiting {
         /// When it may be granted.
@@ -181,7 +183,7 @@ pub enum State {
         /// Whose.
         session: LeaseSessionId,
         /// The fencing number.
-        token: Token,
+        token: LeaseToken,
         /// When the leader asks `still working?`.
         deadline: Timestamp,
     },
@@ -196,7 +198,7 @@ pub enum State {
 
 /// A decision that waits for the end of a lease.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Mark {
+pub enum PendingAction {
     /// Becomes Held.
     Hold {
         /// Why.
@@ -216,14 +218,15 @@ pub struct Recipient {
     /// See [`crate::ItemFacts`].
     pub dsn: Option<Arc<RecipientDsn>>,
     /// It ended then, and the sender was not told yet.
-    pub untold: Option<Timestamp>,
+    pub unreported_since: Option<Timestamp>,
 }
 
 impl Recipient {
     /// Whether nothing more becomes of it.
     pub fn is_ended(&self) -> bool {
         let verdict = self.result.as_ref().map(|result| result.verdict);
-        self.untold.is_some() || matches!(verdict, Some(Verdict::Delivered | Verdict::Failed))
+        self.unreported_since.is_some()
+            || matches!(verdict, Some(Verdict::Delivered | Verdict::Failed))
     }
 }
 
@@ -294,7 +297,7 @@ pub struct LeaseSession {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct InFlight {
     /// The fencing number.
-    pub token: Token,
+    pub token: LeaseToken,
     /// When the leader asks `still working?`.
     pub deadline: Timestamp,
 }
@@ -316,14 +319,14 @@ pub struct Finished {
     /// Tells a retry from another body under the same id.
     pub digest: Digest,
     /// Cluster time at which it is forgotten.
-    pub forget: Timestamp,
+    pub expires_at: Timestamp,
     /// How it ended, for people.
-    pub ending: Ending,
+    pub ending: MessageOutcome,
 }
 
 /// How a message ended: the worst end of its recipients.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub enum Ending {
+pub enum MessageOutcome {
     /// Every recipient was delivered.
     #[default]
     Delivered,

@@ -14,10 +14,10 @@
 //! **Invariant:** every row of `due` below the cursor is a head here, or picked, or within its lane's span, or within the span
 //! that the survey has still to read of its group.
 //!
-//! **Starvation bound:** a tenant with a lane that can go on (a ready item, an open window, its octets within [`OCTETS_SHARE`],
+//! **Starvation bound:** a tenant with a lane that can go on (a ready item, an open window, its octets within [`BYTE_SHARE_DIVISOR`],
 //! its destination's within what is left of the credit, neither Busy nor parked) gets its turn within as many picks as the
 //! consumer's ring has tenants, and that lane within as many of those turns as the tenant has lanes there. Within a lane the most
-//! urgent goes first, but each [`AGE_EVERY`]th pick takes the oldest of the least urgent.
+//! urgent goes first, but each [`AGING_INTERVAL`]th pick takes the oldest of the least urgent.
 //!
 //! **Lateness bound:** rows of a minute are in the order of their urgency. Where a full lane left some on disk, one that is due may
 //! lie behind a more urgent one that is due later, and is read with it: before the minute ends in which both are due. A row that
@@ -45,14 +45,14 @@ use std::sync::Arc;
 use mail::Destination;
 
 use crate::{DueKey, ItemId, LaneKey, LeaseSessionId, Timestamp};
-use consumer::{Consumer, Room};
+use consumer::{Consumer, LaneCapacity};
 use lane::{Head, LaneId};
 use lanes::{Inserted, Lanes};
 use survey::Survey;
 use sweep::Sweep;
 
-pub use consumer::{FLOWS_MAX, OCTETS_SHARE, WINDOW_ITEMS};
-pub use lane::AGE_EVERY;
+pub use consumer::{BYTE_SHARE_DIVISOR, FLOWS_MAX, WINDOW_ITEMS};
+pub use lane::AGING_INTERVAL;
 pub use load::LOAD_ROWS_MAX;
 pub use parks::PARKS_MAX;
 pub use survey::{SURVEY_EVERY_MS, SURVEY_ROWS};
@@ -98,7 +98,7 @@ pub struct Credit {
 struct Picked {
     session: LeaseSessionId,
     /// To put it back; `None`: it is not Waiting any more, or never was (a reservation).
-    back: Option<(LaneKey, Head)>,
+    restore: Option<(LaneKey, Head)>,
     /// For an express grant: its Append may turn out to be a duplicate.
     reserved: bool,
     /// There is no grant: it is kept back until then.
@@ -121,7 +121,7 @@ pub struct Scheduler {
     /// Rows of `due` below it were read; `None`: none.
     cursor: Option<DueKey>,
     /// Memory had no room for the row at the cursor, which is due then; reading goes on when it has.
-    full: Option<Timestamp>,
+    stalled_on: Option<Timestamp>,
     survey: Survey,
     sweep: Sweep,
 }
@@ -195,10 +195,10 @@ impl Scheduler {
                 continue;
             };
             match consumer.room(&lane.key, credit.bytes) {
-                Room::Open => {}
-                Room::Closed => continue,
-                Room::NoOctets => {
-                    consumer.set_full(lane.key.clone());
+                LaneCapacity::Open => {}
+                LaneCapacity::Closed => continue,
+                LaneCapacity::NoByteCredit => {
+                    consumer.block_on_credit(lane.key.clone());
                     continue;
                 }
             }
@@ -210,14 +210,14 @@ impl Scheduler {
                 consumer.offer(id, lane);
             }
             consumer.ring.served(tenant);
-            let octets = size(head.item);
-            consumer.add_unsettled(key.clone(), head.item, octets);
+            let size_bytes = size(head.item);
+            consumer.add_unsettled(key.clone(), head.item, size_bytes);
             credit.items -= 1;
-            credit.bytes = credit.bytes.saturating_sub(octets);
+            credit.bytes = credit.bytes.saturating_sub(size_bytes);
             found.push(head.item);
             let picked = Picked {
                 session,
-                back: Some((key, head)),
+                restore: Some((key, head)),
                 reserved: false,
                 until: None,
             };
@@ -228,7 +228,7 @@ impl Scheduler {
 
     /// The grant of a picked or reserved item was not proposed, or the proposal was dropped.
     pub fn unpick(&mut self, item: ItemId) {
-        if let Some((lane, head)) = self.forget_pick(item).and_then(|picked| picked.back) {
+        if let Some((lane, head)) = self.forget_pick(item).and_then(|picked| picked.restore) {
             self.insert(&lane, head);
         }
     }
@@ -238,7 +238,7 @@ impl Scheduler {
     ///
     /// It passes other lanes of its destination only on credit that they do not need: a usual window must be left for each
     /// lane that waits for its turn.
-    pub fn express(
+    pub fn can_grant_on_append(
         &mut self,
         session: LeaseSessionId,
         lane: &LaneKey,
@@ -248,7 +248,7 @@ impl Scheduler {
         self.advance(now);
         let open = |consumer: &Consumer| {
             let ample = left.items > consumer.ring.len() * WINDOW_ITEMS as usize;
-            consumer.room(lane, left.bytes) == Room::Open
+            consumer.room(lane, left.bytes) == LaneCapacity::Open
                 && (ample || !self.has_due(&lane.destination))
         };
         let read = self
@@ -260,15 +260,21 @@ impl Scheduler {
             && !self.survey.may_find(lane)
     }
 
-    /// Counts an express grant that is on its way inside an Append. `octets`: what it takes of the credit.
-    pub fn reserve(&mut self, session: LeaseSessionId, item: ItemId, lane: LaneKey, octets: u64) {
+    /// Counts an express grant that is on its way inside an Append. `size_bytes`: what it takes of the credit.
+    pub fn reserve(
+        &mut self,
+        session: LeaseSessionId,
+        item: ItemId,
+        lane: LaneKey,
+        size_bytes: u64,
+    ) {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
         };
-        consumer.add_unsettled(lane, item, octets);
+        consumer.add_unsettled(lane, item, size_bytes);
         let picked = Picked {
             session,
-            back: None,
+            restore: None,
             reserved: true,
             until: None,
         };
@@ -282,7 +288,7 @@ impl Scheduler {
 
     /// When [`Scheduler::pick`] or [`Scheduler::load`] may find something that it does not find now.
     pub fn next_wake(&self) -> Option<Timestamp> {
-        let read = match (&self.cursor, self.full) {
+        let read = match (&self.cursor, self.stalled_on) {
             _ if self.wants_load() => self.now,
             (_, Some(due)) if due > self.now => due,
             (Some(cursor), None) => Timestamp(
@@ -313,7 +319,7 @@ impl Scheduler {
     /// Time passes: what is due becomes ready, and pauses end. Every call that is told the time does this first.
     pub fn advance(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
-        for id in self.lanes.ripen(self.now) {
+        for id in self.lanes.promote_due(self.now) {
             self.offer(id);
         }
         self.end_postponed();
@@ -338,7 +344,7 @@ impl Scheduler {
         self.lanes.remove(head.item);
         let Some(cursor) = &self.cursor else { return };
         if head.key(lane) < *cursor {
-            return self.take_in(lane, head);
+            return self.cache_row(lane, head);
         }
         // What is not read yet will be. But the scan may stand for long before another tenant's backlog.
         if let Inserted::Ready(id) = self.lanes.insert_in_reserve(lane, head) {
@@ -347,13 +353,13 @@ impl Scheduler {
     }
 
     /// A row of `due` below the cursor becomes a head, where there is room.
-    fn take_in(&mut self, lane: &LaneKey, head: Head) {
+    fn cache_row(&mut self, lane: &LaneKey, head: Head) {
         match self.lanes.insert(lane, head) {
             Inserted::Ready(id) => self.offer(id),
             Inserted::Kept => {}
             // Not even its lane is known: it is read again from here when there is room.
             Inserted::NoRoom => {
-                self.full = Some(head.due);
+                self.stalled_on = Some(head.due);
                 self.cursor = self.cursor.take().map(|cursor| cursor.min(head.key(lane)));
             }
         }
@@ -380,7 +386,7 @@ fn offer_lane(lanes: &Lanes, consumer: &mut Consumer, key: &LaneKey) {
 
 /// The same for all lanes of a destination.
 fn offer_destination(lanes: &Lanes, consumer: &mut Consumer, destination: &Destination) {
-    for (id, lane) in lanes.of(destination) {
+    for (id, lane) in lanes.of_destination(destination) {
         if consumer.is_open(&lane.key) {
             consumer.offer(id, lane);
         }

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use crate::apply::Shard;
 use crate::planted::{Mutation, opinion, planted};
 use crate::{
-    Effect, Ending, Item, ItemId, Mark, Message, Recipient, RecipientId, RecipientResult,
-    SettleItem, SettleOutcome, State, Verdict,
+    Effect, Item, ItemId, ItemState, Message, MessageOutcome, PendingAction, Recipient,
+    RecipientId, RecipientResult, SettleItem, SettleOutcome, Verdict,
 };
 
 /// When an item is due again that was settled without a word about it, ms: a leader always gives one.
-const RETRY_UNSAID_MS: u64 = 5 * 60 * 1000;
+const DEFAULT_RETRY_MS: u64 = 5 * 60 * 1000;
 
 /// What the results of one settle changed.
 #[derive(Default)]
-struct Merged {
+struct MergeSummary {
     delivered: u32,
     failed: u32,
     /// The last text of a result that is no success.
@@ -34,11 +34,11 @@ impl Shard<'_> {
     }
 
     fn settle_item(&mut self, settle: &SettleItem) -> SettleOutcome {
-        let Some((before, message)) = self.live(settle.item) else {
+        let Some((before, message)) = self.item_with_message(settle.item) else {
             return SettleOutcome::AlreadyTerminal;
         };
         match before.state {
-            State::Leased { session, token, .. }
+            ItemState::Leased { session, token, .. }
                 if (session == settle.session && token == settle.token)
                     || planted(Mutation::StaleCounts) =>
             {
@@ -53,9 +53,9 @@ impl Shard<'_> {
     fn settle_current(&mut self, settle: &SettleItem, before: &Item, message: &Message) {
         let id = settle.item;
         let mut item = before.clone();
-        let dropped = item.mark == Some(Mark::Drop);
-        let hears = self.gathers(message) && !dropped;
-        let merged = self.merge(settle, &mut item, message, hears, |_| true);
+        let dropped = item.pending_action == Some(PendingAction::Drop);
+        let wants_dsn = self.batches_dsns(message) && !dropped;
+        let merged = self.merge(settle, &mut item, message, wants_dsn, |_| true);
         if settle.results.iter().any(|result| result.ambiguous) {
             self.emit(Effect::PossibleDuplicate {
                 item: id,
@@ -74,34 +74,38 @@ impl Shard<'_> {
         if gives_up && item.recipients_left > 0 {
             self.record_expired((id, before, message), Some(settle));
         }
-        if hears && gives_up && item.recipients_left > 0 {
-            self.give_up_open(id, &mut item);
+        if wants_dsn && gives_up && item.recipients_left > 0 {
+            self.fail_open_recipients(id, &mut item);
         }
         if item.recipients_left == 0 || gives_up {
             let ending = if failed_now {
-                Ending::Failed
+                MessageOutcome::Failed
             } else {
-                Ending::Delivered
+                MessageOutcome::Delivered
             };
             self.end_or_settle(id, before, item, message, ending);
         } else {
             if failed_now {
                 self.note_failure(id, message);
             }
-            let more = item.untold - before.untold;
-            self.gather(id.message, more, 0, Ending::Delivered);
+            let more = item.unreported - before.unreported;
+            self.add_to_pending_dsn(id.message, more, 0, MessageOutcome::Delivered);
             match (settle.release, settle.retry) {
                 (true, Some(retry)) => self.lose_attempt(id, before, item, message, retry),
-                (true, None) => self.wait_or_mark(id, before, item, message, self.now),
+                (true, None) => self.requeue_or_apply_mark(id, before, item, message, self.now),
                 (false, Some(retry)) => {
-                    self.wait_or_mark(id, before, item, message, retry.plus(opinion()))
+                    self.requeue_or_apply_mark(id, before, item, message, retry.plus(opinion()))
                 }
-                (false, None) => {
-                    self.wait_or_mark(id, before, item, message, self.now.plus(RETRY_UNSAID_MS))
-                }
+                (false, None) => self.requeue_or_apply_mark(
+                    id,
+                    before,
+                    item,
+                    message,
+                    self.now.plus(DEFAULT_RETRY_MS),
+                ),
             }
         }
-        if failed_now && !dropped && !hears {
+        if failed_now && !dropped && !wants_dsn {
             self.append_reports(&settle.reports, message);
         }
     }
@@ -127,14 +131,14 @@ impl Shard<'_> {
                 item: id,
                 why: "stale success",
             });
-            if let Some((before, message)) = self.live(id) {
+            if let Some((before, message)) = self.item_with_message(id) {
                 self.settle_stale(settle, &before, &message);
             }
             return SettleOutcome::Applied;
         }
         let mut item = before.clone();
-        let hears = self.gathers(message);
-        let merged = self.merge(settle, &mut item, message, hears, |verdict| {
+        let wants_dsn = self.batches_dsns(message);
+        let merged = self.merge(settle, &mut item, message, wants_dsn, |verdict| {
             verdict == Verdict::Delivered
         });
         if merged.delivered == 0 {
@@ -144,17 +148,17 @@ impl Shard<'_> {
             item: id,
             why: "stale success",
         });
-        if let State::Leased { session, .. } = before.state {
+        if let ItemState::Leased { session, .. } = before.state {
             self.emit(Effect::Revoke { item: id, session });
         }
         match item.recipients_left {
-            0 => self.end_or_settle(id, before, item, message, Ending::Delivered),
+            0 => self.end_or_settle(id, before, item, message, MessageOutcome::Delivered),
             _ => {
-                self.gather(
+                self.add_to_pending_dsn(
                     id.message,
-                    item.untold - before.untold,
+                    item.unreported - before.unreported,
                     0,
-                    Ending::Delivered,
+                    MessageOutcome::Delivered,
                 );
                 self.rows.items().put(id, item);
             }
@@ -162,32 +166,32 @@ impl Shard<'_> {
         SettleOutcome::Applied
     }
 
-    /// Writes results to the recipients that are not terminal yet. What is terminal stays as it is. `hears`: the
+    /// Writes results to the recipients that are not terminal yet. What is terminal stays as it is. `wants_dsn`: the
     /// sender hears of them later.
     fn merge(
         &mut self,
         settle: &SettleItem,
         item: &mut Item,
         message: &Message,
-        hears: bool,
+        wants_dsn: bool,
         counts: impl Fn(Verdict) -> bool,
-    ) -> Merged {
+    ) -> MergeSummary {
         let (id, results) = (settle.item, &settle.results);
-        let mut merged = Merged::default();
+        let mut merged = MergeSummary::default();
         for result in results.iter().filter(|result| counts(result.verdict)) {
             if result.recipient >= item.recipients || item.recipients_left == 0 {
                 continue;
             }
             let number = result.recipient;
             let recipient = RecipientId { item: id, number };
-            let told = hears && self.is_to_be_told(recipient, message, result);
+            let needs_report = wants_dsn && self.needs_dsn(recipient, message, result);
             // The rows of a single recipient that is terminal now are about to go.
-            let last = item.recipients == 1 && result.verdict != Verdict::Deferred && !told;
-            if !last && !self.write_result(recipient, result, told) {
+            let last = item.recipients == 1 && result.verdict != Verdict::Deferred && !needs_report;
+            if !last && !self.write_result(recipient, result, needs_report) {
                 continue;
             }
             self.record_result((id, &*item, message), settle.session, result, false);
-            item.untold += u32::from(told);
+            item.unreported += u32::from(needs_report);
             match result.verdict {
                 Verdict::Delivered => merged.delivered += 1,
                 Verdict::Failed => merged.failed += 1,
@@ -203,8 +207,13 @@ impl Shard<'_> {
         merged
     }
 
-    /// False where the recipient is terminal. `told`: the sender hears of it later.
-    fn write_result(&mut self, id: RecipientId, result: &RecipientResult, told: bool) -> bool {
+    /// False where the recipient is terminal. `needs_report`: the sender hears of it later.
+    fn write_result(
+        &mut self,
+        id: RecipientId,
+        result: &RecipientResult,
+        needs_report: bool,
+    ) -> bool {
         let Some(row) = self.rows.recipients().get(&id) else {
             return false;
         };
@@ -213,7 +222,7 @@ impl Shard<'_> {
         }
         let row = Recipient {
             result: Some(result.stored()),
-            untold: told.then_some(self.now),
+            unreported_since: needs_report.then_some(self.now),
             ..(*row).clone()
         };
         self.rows.recipients().put(id, row);
@@ -222,14 +231,14 @@ impl Shard<'_> {
 
     /// A recipient failed: so did the message, even if the last of its recipients is delivered.
     pub(crate) fn note_failure(&mut self, id: ItemId, message: &Message) {
-        if message.ending < Ending::Failed {
+        if message.ending < MessageOutcome::Failed {
             let Some(row) = self.rows.messages().get(&id.message) else {
                 return;
             };
             self.rows.messages().put(
                 id.message,
                 Message {
-                    ending: Ending::Failed,
+                    ending: MessageOutcome::Failed,
                     ..(*row).clone()
                 },
             );
@@ -239,7 +248,7 @@ impl Shard<'_> {
 
 /// RFC 5321 4.5.4.1: hosts that cannot be reached are retried on a schedule of their own (see [`crate::retry`]).
 fn count_attempt(item: &mut Item, results: &[RecipientResult]) {
-    item.lost = 0;
+    item.lost_attempts = 0;
     if results.iter().all(|result| result.never_reached) {
         item.unreached = item.unreached.saturating_add(1);
     } else {

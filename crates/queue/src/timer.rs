@@ -2,16 +2,16 @@
 
 use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
-use crate::{Ending, ItemTimer, State};
+use crate::{ItemState, ItemTimer, MessageOutcome};
 
 impl Shard<'_> {
     /// A Leased item expires at its next settle, a Held one not at all; the leader may not have known yet.
     pub(crate) fn item_timer(&mut self, timer: &ItemTimer) {
         let id = timer.item;
-        let Some((before, message)) = self.live(id) else {
+        let Some((before, message)) = self.item_with_message(id) else {
             return;
         };
-        let State::Waiting { .. } = before.state else {
+        let ItemState::Waiting { .. } = before.state else {
             return;
         };
         if timer.expire {
@@ -19,12 +19,12 @@ impl Shard<'_> {
                 return;
             }
             self.record_expired((id, &*before, &*message), None);
-            if self.gathers(&message) {
+            if self.batches_dsns(&message) {
                 let mut item = (*before).clone();
-                self.give_up_open(id, &mut item);
-                return self.end_or_settle(id, &before, item, &message, Ending::Failed);
+                self.fail_open_recipients(id, &mut item);
+                return self.end_or_settle(id, &before, item, &message, MessageOutcome::Failed);
             }
-            self.end_item(id, &before, &message, Ending::Failed);
+            self.end_item(id, &before, &message, MessageOutcome::Failed);
             return self.append_reports(&timer.reports, &message);
         }
         if before.notice_sent || self.now < before.timer {

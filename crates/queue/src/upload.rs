@@ -18,7 +18,7 @@ impl Shard<'_> {
     pub(crate) fn body_chunk(&mut self, message: Ulid, seq: u32, size: u32) {
         let stored = Effect::ChunkStored { message, seq };
         // The edge did not hear of its Append and begins again: let it come to the answer, keep nothing.
-        if self.known(message).is_some() {
+        if self.known_digest(message).is_some() {
             return self.emit(stored);
         }
         let row = self.rows.uploads().get(&message);

@@ -39,13 +39,13 @@ pub const ALLOWED_BY_CONTROL: u32 = 4;
 
 impl Command {
     /// The version of the state machine that brought this command: a program that does not know it cannot read the entry.
-    pub fn since(&self) -> u32 {
+    pub fn min_version(&self) -> u32 {
         match self {
             Command::SetVersion { version } => (*version).max(2),
             Command::VerifyDigest { .. } => 2,
             Command::Report(_) => GATHERED_REPORTS,
             Command::Records(_) => RECORDS,
-            Command::Append(append) => append.facts.since(),
+            Command::Append(append) => append.facts.min_version(),
             _ => 1,
         }
     }
@@ -53,7 +53,7 @@ impl Command {
 
 impl MessageFacts {
     /// The version of the state machine that knows all of these facts.
-    pub fn since(&self) -> u32 {
+    pub fn min_version(&self) -> u32 {
         let more =
             |item: &ItemFacts| item.owner.is_some() || item.hold.is_some() || !item.dsn.is_empty();
         match self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
@@ -89,7 +89,7 @@ impl Shard<'_> {
         }
     }
 
-    pub(crate) fn knows(&self, version: u32) -> bool {
+    pub(crate) fn supports_version(&self, version: u32) -> bool {
         self.state.version_in_force() >= version
     }
 }

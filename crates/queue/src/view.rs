@@ -6,8 +6,8 @@ use std::sync::Arc;
 use mail::{Destination, Ulid};
 
 use crate::{
-    DestinationCounts, Finished, Item, ItemId, Message, Recipient, RecipientId, RecipientResult,
-    Rows, ShardState, State, Timestamp, Verdict,
+    DestinationCounts, Finished, Item, ItemId, ItemState, Message, Recipient, RecipientId,
+    RecipientResult, Rows, ShardState, Timestamp, Verdict,
 };
 
 /// Items that one `list` looks at, matching or not. The caller goes on from `next`.
@@ -63,24 +63,24 @@ pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -
 /// The states of an item, without what belongs to them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StateName {
-    /// See [`State::Waiting`].
+    /// See [`ItemState::Waiting`].
     Waiting,
-    /// See [`State::Leased`].
+    /// See [`ItemState::Leased`].
     Leased,
-    /// See [`State::Held`].
+    /// See [`ItemState::Held`].
     Held,
-    /// See [`State::Settled`].
+    /// See [`ItemState::Settled`].
     Settled,
 }
 
-impl State {
+impl ItemState {
     /// Which.
     pub fn name(&self) -> StateName {
         match self {
-            State::Waiting { .. } => StateName::Waiting,
-            State::Leased { .. } => StateName::Leased,
-            State::Held { .. } => StateName::Held,
-            State::Settled => StateName::Settled,
+            ItemState::Waiting { .. } => StateName::Waiting,
+            ItemState::Leased { .. } => StateName::Leased,
+            ItemState::Held { .. } => StateName::Held,
+            ItemState::Settled => StateName::Settled,
         }
     }
 }
@@ -108,7 +108,7 @@ pub struct Filter {
 
 /// An item in a list.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Listed {
+pub struct ListedItem {
     /// Which.
     pub id: ItemId,
     /// Its row.
@@ -127,8 +127,8 @@ pub struct Listed {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct List {
     /// Matching items in order of their ids.
-    pub items: Vec<Listed>,
-    /// The last item that was looked at, when there is more to look at: give it as `after`. A page can be empty and
+    pub items: Vec<ListedItem>,
+    /// The last item that was looked at, when there is more to look at: give it as `next_ulid`. A page can be empty and
     /// still have a next one.
     pub next: Option<ItemId>,
 }
@@ -187,7 +187,7 @@ fn page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) -> Vec<Ite
     }
 }
 
-fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<Listed> {
+fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedItem> {
     let item = rows.items().get(&id)?;
     let differs = filter.state.is_some_and(|state| state != item.state.name())
         || filter
@@ -202,7 +202,9 @@ fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<Listed>
         "" => "<>",
         some => some,
     };
-    if !same(&filter.sender, sender) || !same(&filter.tenant, item.tenant(&message)) {
+    if !matches_ignore_case(&filter.sender, sender)
+        || !matches_ignore_case(&filter.tenant, item.tenant(&message))
+    {
         return None;
     }
     let until = |limit: Option<Timestamp>, time| limit.is_none_or(|limit| time <= limit);
@@ -220,11 +222,11 @@ fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<Listed>
     let mut recipients: Vec<Arc<str>> = open.iter().map(|row| row.address.clone()).collect();
     if filter.recipient.is_some() {
         let mut each = recipients.iter();
-        let found = each.position(|address| same(&filter.recipient, address))?;
+        let found = each.position(|address| matches_ignore_case(&filter.recipient, address))?;
         recipients[..=found].rotate_right(1);
     }
     recipients.truncate(LIST_RECIPIENTS_MAX as usize);
-    Some(Listed {
+    Some(ListedItem {
         id,
         node: holder(rows, &item),
         deferral: deferral(open.iter(), &item).cloned(),
@@ -236,14 +238,14 @@ fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<Listed>
 
 /// The delivery node that has an item.
 pub fn holder(rows: &mut impl Rows, item: &Item) -> Option<Arc<str>> {
-    let State::Leased { session, .. } = item.state else {
+    let ItemState::Leased { session, .. } = item.state else {
         return None;
     };
     Some(rows.sessions().get(&session)?.node.clone())
 }
 
 /// Local parts may have letters beyond ASCII, which have a case too.
-fn same(wanted: &Option<String>, text: &str) -> bool {
+fn matches_ignore_case(wanted: &Option<String>, text: &str) -> bool {
     wanted.as_ref().is_none_or(|wanted| {
         wanted.eq_ignore_ascii_case(text)
             || (!text.is_ascii() && wanted.to_lowercase() == text.to_lowercase())
@@ -281,9 +283,9 @@ fn open_recipients(
         false => item.recipients as usize,
     };
     let all = recipients(rows, id, item, read).into_iter();
-    let settled = item.state == State::Settled;
+    let settled = item.state == ItemState::Settled;
     let open = all.map(|(_, row)| row).filter(|row| match settled {
-        true => row.untold.is_some(),
+        true => row.unreported_since.is_some(),
         false => !row.is_ended(),
     });
     open.take(limit).collect()
@@ -301,7 +303,7 @@ pub fn deferral<'a>(
 
 /// One message.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Shown {
+pub enum MessageDetails {
     /// It lives.
     Live {
         /// Its row.
@@ -318,12 +320,12 @@ pub enum Shown {
 }
 
 /// All that is known of a message.
-pub fn show(rows: &mut impl Rows, id: Ulid) -> Shown {
+pub fn show(rows: &mut impl Rows, id: Ulid) -> MessageDetails {
     let Some(message) = rows.messages().get(&id) else {
         return rows
             .finished()
             .get(&id)
-            .map_or(Shown::Unknown, Shown::Finished);
+            .map_or(MessageDetails::Unknown, MessageDetails::Finished);
     };
     // Every item has a recipient, so the bound of the one bounds the other.
     let first = ItemId {
@@ -339,7 +341,7 @@ pub fn show(rows: &mut impl Rows, id: Ulid) -> Shown {
     for (id, item) in &items {
         all.extend(recipients(rows, *id, item, SHOW_RECIPIENTS_MAX - all.len()));
     }
-    Shown::Live {
+    MessageDetails::Live {
         message,
         items,
         recipients: all,

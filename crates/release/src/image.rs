@@ -27,7 +27,7 @@ pub struct Build {
 }
 
 /// What was compiled for one architecture.
-pub struct Built {
+pub struct BuildOutput {
     pub arch: Arch,
     /// In the order of [`programs::PROGRAMS`].
     pub programs: Vec<File>,
@@ -45,7 +45,7 @@ impl Build {
     }
 
     /// Compiles the programs, and writes their debug information below `symbols`.
-    pub fn run(&self, symbols: &Path, created: &str) -> Result<Vec<Built>> {
+    pub fn run(&self, symbols: &Path, created: &str) -> Result<Vec<BuildOutput>> {
         let architectures = self.architectures();
         // A missing cross compiler should not show only after the first architecture is built.
         for arch in &architectures {
@@ -54,7 +54,7 @@ impl Build {
         let build = |arch| {
             let programs = programs::build(arch, &self.profile, symbols)?;
             let sbom = format!("{:#}\n", sbom::document(arch, &programs, created)?);
-            Ok(Built {
+            Ok(BuildOutput {
                 arch,
                 programs,
                 sbom,
@@ -65,8 +65,8 @@ impl Build {
 }
 
 /// The image of these builds.
-pub fn assemble(name: String, builds: &[Built]) -> Image {
-    let platform = |built: &Built| {
+pub fn assemble(name: String, builds: &[BuildOutput]) -> Image {
+    let platform = |built: &BuildOutput| {
         let mut files = built.programs.clone();
         files.push(File::data(SBOM_PATH, built.sbom.as_str()));
         (built.arch, files)

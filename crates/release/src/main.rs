@@ -32,7 +32,7 @@ mod workspace;
 
 use arch::Arch;
 use file::{File, sha256};
-use image::{Build, Built};
+use image::{Build, BuildOutput};
 use oci::Image;
 use workspace::{DEFAULT_REPOSITORY, VERSION, cargo, output};
 
@@ -198,7 +198,7 @@ fn build_image(
     output: &Output,
     symbols: &Path,
     created: Timestamp,
-) -> Result<Vec<Built>> {
+) -> Result<Vec<BuildOutput>> {
     let builds = build.run(symbols, &created.to_string())?;
     for built in &builds {
         file::write(&image::sbom_path(&output.out, built.arch), &built.sbom)?;

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn linked_crates_are_listed_and_those_for_tests_and_builds_are_not() {
+    fn lists_linked_crates_but_not_dev_or_build_dependencies() {
         let programs = PROGRAMS.map(|(name, _)| File::data(name, name));
         let sbom = document(Arch::host().unwrap(), &programs, "1970-01-01T00:00:00Z").unwrap();
         let packages = sbom["packages"].as_array().unwrap();

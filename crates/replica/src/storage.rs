@@ -1,6 +1,6 @@
 //! What raft-rs reads of a group's log: an index in RAM of the window that is not truncated, and a cache of the
 //! entries themselves. Nothing here touches the disk: what is not cached is asked of the driver (see
-//! [`GroupLog::take_wanted`]), or handed out without its octets where Raft needs only its place.
+//! [`GroupLog::take_fetch_requests`]), or handed out without its octets where Raft needs only its place.
 
 mod budget;
 mod cache;
@@ -24,7 +24,7 @@ use wal::{EntryKind, Location, RecoveredEntry, RecoveredGroup};
 /// A log that has a hole.
 #[derive(Debug, thiserror::Error)]
 #[error("entry {index} follows entry {last}: the log has a hole")]
-pub struct Hole {
+pub struct LogGapError {
     /// The entry that does not fit.
     pub index: u64,
     /// The last one before it.
@@ -33,7 +33,7 @@ pub struct Hole {
 
 /// What is known of an entry without its octets.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Slot {
+pub(crate) struct EntryMeta {
     pub(crate) term: u64,
     pub(crate) kind: EntryKind,
     pub(crate) context_len: u32,
@@ -42,7 +42,7 @@ pub(crate) struct Slot {
     pub(crate) location: Option<Location>,
 }
 
-impl Slot {
+impl EntryMeta {
     /// Octets that the entry weighs in limits.
     pub(crate) fn bytes(&self) -> u64 {
         u64::from(self.context_len) + u64::from(self.data_len) + ENTRY_OVERHEAD as u64
@@ -59,7 +59,7 @@ struct Pending {
 
 /// A read that Raft waits for.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct FetchRequest {
     pub(crate) low: u64,
     pub(crate) high: u64,
     pub(crate) max_bytes: u64,
@@ -71,7 +71,7 @@ pub(crate) struct Wanted {
 pub struct GroupLog {
     /// Index and term of the entry before the first: Raft matches against it.
     before: (u64, u64),
-    slots: VecDeque<Slot>,
+    slots: VecDeque<EntryMeta>,
     cached: BTreeMap<u64, (Bytes, Bytes)>,
     cached_bytes: usize,
     budget: Arc<CacheBudget>,
@@ -82,7 +82,7 @@ pub struct GroupLog {
     conf_state: ConfState,
     /// Read back for lagging followers; dropped as soon as Raft had its chance to send them.
     fetched: BTreeMap<u64, (Bytes, Bytes)>,
-    wanted: RefCell<Vec<Wanted>>,
+    wanted: RefCell<Vec<FetchRequest>>,
     offers: snapshot::Offers,
 }
 
@@ -112,7 +112,7 @@ impl GroupLog {
 
     /// The log as recovery found it. `payload` reads an entry back (context, data); it is asked for changes of
     /// membership, which Raft may want before anything can be fetched.
-    pub fn recovered<E: From<Hole>>(
+    pub fn recovered<E: From<LogGapError>>(
         found: &RecoveredGroup,
         budget: Arc<CacheBudget>,
         mut payload: impl FnMut(&RecoveredEntry) -> Result<(Bytes, Bytes), E>,
@@ -120,7 +120,7 @@ impl GroupLog {
         let mut log = GroupLog::starting_after(found.truncated.0, found.truncated.1, budget);
         for entry in &found.entries {
             if entry.index != log.last() + 1 {
-                return Err(Hole {
+                return Err(LogGapError {
                     index: entry.index,
                     last: log.last(),
                 }
@@ -137,7 +137,7 @@ impl GroupLog {
                 data_len,
                 ..
             } = location;
-            log.slots.push_back(Slot {
+            log.slots.push_back(EntryMeta {
                 term,
                 kind,
                 context_len,
@@ -162,7 +162,7 @@ impl GroupLog {
         self.before.0 + self.slots.len() as u64
     }
 
-    pub(crate) fn slot(&self, index: u64) -> Option<&Slot> {
+    pub(crate) fn slot(&self, index: u64) -> Option<&EntryMeta> {
         let at = index.checked_sub(self.first())?;
         self.slots.get(usize::try_from(at).ok()?)
     }
@@ -213,9 +213,9 @@ impl GroupLog {
             self.first(),
             self.last()
         );
-        self.forget_from(first.index);
+        self.remove_from(first.index);
         for entry in entries {
-            self.slots.push_back(Slot {
+            self.slots.push_back(EntryMeta {
                 term: entry.term,
                 kind: kind_of(entry.get_entry_type()),
                 context_len: entry.context.len() as u32,
@@ -234,7 +234,7 @@ impl GroupLog {
 
     /// A location that comes late for an entry that was replaced meanwhile must not be kept, so writes in flight
     /// forget the indexes that are replaced.
-    fn forget_from(&mut self, index: u64) {
+    fn remove_from(&mut self, index: u64) {
         self.slots.truncate((index - self.first()) as usize);
         for (_, (context, data)) in self.cached.split_off(&index) {
             self.uncount(&context, &data);
@@ -246,7 +246,7 @@ impl GroupLog {
     }
 
     /// Write `number`, and all before it, are durable.
-    pub(crate) fn located(&mut self, number: u64, locations: &[(u64, Location)]) {
+    pub(crate) fn set_locations(&mut self, number: u64, locations: &[(u64, Location)]) {
         while let Some(pending) = self.pending.front() {
             if pending.number > number {
                 break;
@@ -291,25 +291,25 @@ impl GroupLog {
     }
 
     /// Reads that Raft asked for since the last call.
-    pub(crate) fn take_wanted(&mut self) -> Vec<Wanted> {
+    pub(crate) fn take_fetch_requests(&mut self) -> Vec<FetchRequest> {
         std::mem::take(self.wanted.get_mut())
     }
 
     /// Puts an entry that was read back where [`Storage::entries`] finds it.
-    pub(crate) fn lend(&mut self, index: u64, context: Bytes, data: Bytes) {
+    pub(crate) fn add_fetched(&mut self, index: u64, context: Bytes, data: Bytes) {
         self.fetched.insert(index, (context, data));
     }
 
-    pub(crate) fn lent(&self) -> bool {
+    pub(crate) fn has_fetched(&self) -> bool {
         !self.fetched.is_empty()
     }
 
     /// Raft had its chance with what was lent.
-    pub(crate) fn end_loan(&mut self) {
+    pub(crate) fn clear_fetched(&mut self) {
         self.fetched.clear();
     }
 
-    fn entry(&self, index: u64, slot: &Slot, payload: Option<(Bytes, Bytes)>) -> RaftEntry {
+    fn entry(&self, index: u64, slot: &EntryMeta, payload: Option<(Bytes, Bytes)>) -> RaftEntry {
         let (context, data) = payload.unwrap_or_default();
         RaftEntry {
             index,
@@ -322,7 +322,7 @@ impl GroupLog {
     }
 
     /// Whole entries from `low` on, up to the first that is not in RAM.
-    fn whole(&self, low: u64, high: u64, max: u64) -> Vec<RaftEntry> {
+    fn entries_with_payload(&self, low: u64, high: u64, max: u64) -> Vec<RaftEntry> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in low..high {
@@ -343,12 +343,12 @@ impl GroupLog {
     }
 
     /// Entries whose octets are left out unless `payload` gives them.
-    fn outline(
+    fn entry_outlines(
         &self,
         low: u64,
         high: u64,
         max: u64,
-        payload: impl Fn(u64, &Slot) -> bool,
+        payload: impl Fn(u64, &EntryMeta) -> bool,
     ) -> Vec<RaftEntry> {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -371,7 +371,7 @@ impl GroupLog {
 
 impl Drop for GroupLog {
     fn drop(&mut self) {
-        self.budget.give_back(self.cached_bytes);
+        self.budget.release(self.cached_bytes);
     }
 }
 
@@ -401,16 +401,16 @@ impl Storage for GroupLog {
             return Ok(match max {
                 // Raft looks for changes of membership, in all entries: a prefix would hide one, and the octets of a
                 // long backlog would fill the memory of whoever campaigns.
-                None => self.outline(low, high, u64::MAX, |_, slot| {
+                None => self.entry_outlines(low, high, u64::MAX, |_, slot| {
                     slot.kind != EntryKind::Normal
                 }),
-                Some(max) => self.outline(low, high, max, |_, _| true),
+                Some(max) => self.entry_outlines(low, high, max, |_, _| true),
             });
         }
         let max = max.unwrap_or(u64::MAX);
-        let entries = self.whole(low, high, max);
+        let entries = self.entries_with_payload(low, high, max);
         if entries.is_empty() && low < high {
-            self.wanted.borrow_mut().push(Wanted {
+            self.wanted.borrow_mut().push(FetchRequest {
                 low,
                 high,
                 max_bytes: max,

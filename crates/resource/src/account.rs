@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use mail::Mailbox;
 use sasl::Verifier;
 
-use crate::addresses::Addresses;
+use crate::addresses::AddressPattern;
 use crate::catalog::Catalog;
 use crate::wildcard::Declarations;
 
@@ -36,7 +36,7 @@ pub struct Account {
     pub recipients_per_hour: Option<u32>,
     /// It may not log in.
     pub suspended: bool,
-    pub(crate) senders: Arc<[Addresses]>,
+    pub(crate) senders: Arc<[AddressPattern]>,
     /// Whose each domain is.
     pub(crate) declared: Arc<Declarations>,
 }
@@ -64,7 +64,7 @@ impl Account {
     }
 
     /// It may log in from there; `None`: nobody knows the client's address.
-    pub fn may_come_from(&self, client: Option<IpAddr>) -> bool {
+    pub fn may_log_in_from(&self, client: Option<IpAddr>) -> bool {
         let is_inside = |client: IpAddr| {
             let client = client.to_canonical();
             self.networks
@@ -75,7 +75,7 @@ impl Account {
     }
 
     /// What it may send from, as it was declared.
-    pub fn senders(&self) -> impl Iterator<Item = &Addresses> {
+    pub fn senders(&self) -> impl Iterator<Item = &AddressPattern> {
         self.senders.iter()
     }
 }
@@ -103,24 +103,28 @@ impl Accounts {
             let of = self.by_service_account.entry(name);
             of.or_insert_with(|| account.clone());
         }
-        let name = folded(&account.username);
+        let name = normalize_username(&account.username);
         self.by_username.entry(name).or_insert(account);
     }
 }
 
 /// A name to log in with as it is compared: clients write it in any letter case.
-pub(crate) fn folded(username: &str) -> String {
+pub(crate) fn normalize_username(username: &str) -> String {
     username.to_lowercase()
 }
 
 impl Catalog {
     /// The account that logs in with this name, in any letter case.
     pub fn account(&self, username: &str) -> Option<&Arc<Account>> {
-        self.accounts.by_username.get(&folded(username))
+        self.accounts.by_username.get(&normalize_username(username))
     }
 
     /// The account that logs in with the tokens of a ServiceAccount.
-    pub fn account_of(&self, namespace: &str, service_account: &str) -> Option<&Arc<Account>> {
+    pub fn account_by_service_account(
+        &self,
+        namespace: &str,
+        service_account: &str,
+    ) -> Option<&Arc<Account>> {
         let name = format!("{namespace}/{service_account}");
         self.accounts.by_service_account.get(&name)
     }

@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
-use crate::account::folded;
-use crate::addresses::Addresses;
+use crate::account::normalize_username;
+use crate::addresses::AddressPattern;
 use crate::kind::{RelayDomainSpec, SubmissionAccountSpec};
-use crate::wildcard::{Declarations, Declared, parse_declared};
+use crate::wildcard::{Declarations, DomainDeclaration, parse_declared};
 
 /// Whose the domains are that mail is sent from.
 #[derive(Clone, Debug, Default)]
@@ -19,7 +19,7 @@ impl SenderDomains {
         let mut all = Declarations::default();
         for (namespace, spec) in domains {
             if let Ok(domain) = parse_declared(&spec.domain) {
-                all.add(Declared {
+                all.add(DomainDeclaration {
                     domain: domain.into(),
                     tenant: namespace.into(),
                     inbound: spec.inbound.is_some(),
@@ -31,7 +31,7 @@ impl SenderDomains {
     }
 
     /// Mail from the domain is the namespace's. A wildcard is asked for as it is written.
-    fn are_of(&self, namespace: &str, domain: &str) -> bool {
+    fn is_owned_by(&self, namespace: &str, domain: &str) -> bool {
         let declared = self.0.sender(domain);
         declared.is_some_and(|declared| *declared.tenant == *namespace)
     }
@@ -46,9 +46,9 @@ impl SenderDomains {
         let numbered = spec.senders.iter().enumerate();
         let foreign = numbered.filter_map(|(position, text)| {
             // What is no sender at all is refused where it is compiled.
-            let sender = Addresses::parse(text).ok()?;
+            let sender = AddressPattern::parse(text).ok()?;
             let domain = sender.domain();
-            (!self.are_of(namespace, domain)).then(|| AccountRefusal::SenderNotAllowed {
+            (!self.is_owned_by(namespace, domain)).then(|| AccountRefusal::SenderNotAllowed {
                 domain: domain.into(),
                 namespace: namespace.into(),
                 position,
@@ -112,7 +112,7 @@ pub enum AccountRefusal {
 
 impl AccountRefusal {
     /// Nodes do not get the account. Else they do, and what was refused is of no effect there.
-    pub fn keeps_from_nodes(&self) -> bool {
+    pub fn blocks_publishing(&self) -> bool {
         !matches!(self, AccountRefusal::SenderNotAllowed { .. })
     }
 
@@ -163,34 +163,35 @@ impl std::fmt::Display for AccountRefusal {
 
 /// Judges all accounts of one cluster; the answers are in their order, each empty where nothing is wrong. Whatever order they come in,
 /// the same accounts count.
-pub fn judge_accounts(
+pub fn validate_accounts(
     domains: &SenderDomains,
     claims: &[AccountClaim<'_>],
 ) -> Vec<Vec<AccountRefusal>> {
     // Who writes somebody else's name first must not keep it from him.
     let is_own = |claim: &AccountClaim<'_>| match claim.username.rsplit_once('@') {
         None => true,
-        Some((_, behind)) => {
-            let domain = parse_declared(behind);
-            let is_domain = domain.is_ok_and(|domain| domains.are_of(claim.namespace, &domain));
-            behind.eq_ignore_ascii_case(claim.namespace) || is_domain
+        Some((_, suffix)) => {
+            let domain = parse_declared(suffix);
+            let is_domain =
+                domain.is_ok_and(|domain| domains.is_owned_by(claim.namespace, &domain));
+            suffix.eq_ignore_ascii_case(claim.namespace) || is_domain
         }
     };
     // An older account that changes its name must not displace the account that uses the name.
     let has_name = |claim: &AccountClaim<'_>| {
         claim
             .accepted_as
-            .is_some_and(|name| folded(name) == folded(claim.username))
+            .is_some_and(|name| normalize_username(name) == normalize_username(claim.username))
     };
     let names = holders(claims, has_name, |claim| {
-        is_own(claim).then(|| folded(claim.username))
+        is_own(claim).then(|| normalize_username(claim.username))
     });
     let service_accounts = holders(claims, |_| false, service_account);
     let judge = |claim: &AccountClaim<'_>| {
         let is_other = |holder: &&AccountClaim<'_>| age(holder) != age(claim);
         let place = |holder: &AccountClaim<'_>| format!("{}/{}", holder.namespace, holder.name);
         let username = claim.username.to_owned();
-        let of_name = match names.get(&folded(claim.username)).copied() {
+        let of_name = match names.get(&normalize_username(claim.username)).copied() {
             _ if !is_own(claim) => Some(AccountRefusal::UsernameNotAllowed {
                 username,
                 namespace: claim.namespace.into(),

@@ -34,9 +34,8 @@ pub fn address_scope(ip: IpAddr) -> AddressScope {
     }
     match ip {
         IpAddr::V4(ip) => scope_v4(ip),
-        IpAddr::V6(ip) => {
-            scope_v6(ip).max(within(ip).map_or(AddressScope::Public, |ip| address_scope(ip.into())))
-        }
+        IpAddr::V6(ip) => scope_v6(ip)
+            .max(embedded_ipv4(ip).map_or(AddressScope::Public, |ip| address_scope(ip.into()))),
     }
 }
 
@@ -65,7 +64,7 @@ fn scope_v6(ip: Ipv6Addr) -> AddressScope {
 }
 
 /// The IPv4 address that an IPv6 address leads to: by NAT64, by 6to4, or in the old compatible form.
-fn within(ip: Ipv6Addr) -> Option<Ipv4Addr> {
+fn embedded_ipv4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     let of = |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
     match ip.segments() {
         [0x64, 0xff9b, 0, 0, 0, 0, high, low] => Some(of(high, low)),

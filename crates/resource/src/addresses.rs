@@ -9,7 +9,7 @@ use crate::wildcard::{covers, parse_declared};
 
 /// Whose addresses are meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Addresses {
+pub enum AddressPattern {
     /// `shop.example`, `*.shop.example` or `*`, as lower-case A-labels.
     Domain(Arc<str>),
     /// One address, with its domain as lower-case A-labels.
@@ -21,24 +21,24 @@ pub enum Addresses {
     },
 }
 
-impl Addresses {
+impl AddressPattern {
     /// As a person writes it: `shop.example`, `*.shop.example` or `ann@shop.example`.
     ///
     /// # Errors
     /// What to write instead.
-    pub fn parse(text: &str) -> Result<Addresses, String> {
+    pub fn parse(text: &str) -> Result<AddressPattern, String> {
         // `@shop.example` and `*@shop.example` are what other programs call a domain.
         let local = text.strip_prefix('*').unwrap_or(text);
         let bare = local.strip_prefix('@').unwrap_or(text);
         if !bare.contains('@') {
-            return parse_declared(bare).map(|domain| Addresses::Domain(domain.into()));
+            return parse_declared(bare).map(|domain| AddressPattern::Domain(domain.into()));
         }
         let mailbox = Mailbox::parse(bare, true).ok();
         let mailbox = mailbox.filter(|mailbox| matches!(mailbox.host(), Host::Domain(_)));
         let mailbox = mailbox.ok_or_else(|| {
             format!("`{text}` is neither an address nor a domain; write one like ann@shop.example, or shop.example")
         })?;
-        Ok(Addresses::Address {
+        Ok(AddressPattern::Address {
             local: mailbox.local().to_lowercase().into(),
             domain: mailbox.destination().as_str().into(),
         })
@@ -47,7 +47,7 @@ impl Addresses {
     /// The domain that must be declared for it.
     pub fn domain(&self) -> &str {
         match self {
-            Addresses::Domain(domain) | Addresses::Address { domain, .. } => domain,
+            AddressPattern::Domain(domain) | AddressPattern::Address { domain, .. } => domain,
         }
     }
 
@@ -56,8 +56,8 @@ impl Addresses {
         let destination = address.destination();
         let domain = destination.as_str();
         match self {
-            Addresses::Domain(declared) => covers(declared, domain),
-            Addresses::Address {
+            AddressPattern::Domain(declared) => covers(declared, domain),
+            AddressPattern::Address {
                 local,
                 domain: own_domain,
             } => {
@@ -70,11 +70,11 @@ impl Addresses {
     }
 }
 
-impl fmt::Display for Addresses {
+impl fmt::Display for AddressPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Addresses::Domain(domain) => f.write_str(domain),
-            Addresses::Address { local, domain } => write!(f, "{local}@{domain}"),
+            AddressPattern::Domain(domain) => f.write_str(domain),
+            AddressPattern::Address { local, domain } => write!(f, "{local}@{domain}"),
         }
     }
 }

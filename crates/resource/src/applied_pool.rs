@@ -9,13 +9,13 @@ use crate::catalog::Catalog;
 use crate::delivery_settings::DeliverySettings;
 use crate::document::{Audience, Document, DocumentKey, DocumentKind};
 use crate::edge_settings::EdgeSettings;
-use crate::encode::{self, Fault, Named};
+use crate::encode::{self, FieldError, ResourceId};
 use crate::hostname::parse_hostname;
 use crate::kind::{DeliveryPoolSpec, EdgePoolSpec};
 use crate::route::SmartHost;
 
 /// A pool's spec as a document. It names Secrets and holds none, so administrators may read it back.
-pub(crate) fn document(kind: DocumentKind, of: Named<'_>, spec: &impl Serialize) -> Document {
+pub(crate) fn document(kind: DocumentKind, of: ResourceId<'_>, spec: &impl Serialize) -> Document {
     Document {
         key: DocumentKey::new(kind, of.namespace, of.name),
         generation: of.generation,
@@ -35,7 +35,7 @@ impl AppliedPool {
     /// # Errors
     /// Why the document cannot be used.
     pub fn read(key: &DocumentKey, body: &[u8]) -> Result<AppliedPool, String> {
-        let text = |faults: Vec<Fault>| {
+        let text = |faults: Vec<FieldError>| {
             let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
             texts.join("; ")
         };
@@ -54,7 +54,7 @@ impl AppliedPool {
     }
 
     /// Takes effect unless the catalog has a pool of this kind.
-    pub fn fill(&self, catalog: &mut Catalog) {
+    pub fn apply_to(&self, catalog: &mut Catalog) {
         match self.clone() {
             AppliedPool::Edge(settings, name) if catalog.edge.is_none() => {
                 (catalog.edge, catalog.edge_hostname) = (Some(*settings), name);

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::document::{
-    Audience, BODY_OCTETS_MAX, CaBundleBody, Document, DocumentKey, DocumentKind,
+    Audience, BODY_BYTES_MAX, CaBundleBody, Document, DocumentKey, DocumentKind,
 };
-use crate::encode::Named;
+use crate::encode::ResourceId;
 
 /// Certificates in DER: CAs, or a server's own.
 pub type CaBundle = Arc<[Vec<u8>]>;
@@ -26,12 +26,12 @@ pub enum CaBundleError {
     Missing,
     /// The key holds something else.
     #[error("has a `ca.crt` that {0}")]
-    Content(keys::Fault),
+    Content(keys::KeyError),
     /// The queue would refuse the document, and with it the changes of all other tenants.
     #[error(
         "has a `ca.crt` with more than {max} KiB of certificates; remove the well-known CAs, \
          which are trusted anyway",
-        max = BODY_OCTETS_MAX >> 10
+        max = BODY_BYTES_MAX >> 10
     )]
     TooLarge,
 }
@@ -47,18 +47,18 @@ pub fn read_ca_bundle(file: Option<&[u8]>) -> Result<CaBundle, CaBundleError> {
         certificates: certificates.into_iter().map(|one| one.der).collect(),
         of_pool: true,
     };
-    if largest.encoded_len() > BODY_OCTETS_MAX {
+    if largest.encoded_len() > BODY_BYTES_MAX {
         return Err(CaBundleError::TooLarge);
     }
     Ok(largest.certificates.into())
 }
 
 /// A bundle as a document; `of` names its Secret. For `of_pool` see [`CaBundleBody::of_pool`].
-pub fn ca_bundle(of: Named<'_>, bundle: &CaBundle, of_pool: bool) -> Document {
+pub fn ca_bundle(of: ResourceId<'_>, bundle: &CaBundle, of_pool: bool) -> Document {
     let body = CaBundleBody {
         certificates: bundle.to_vec(),
         of_pool,
     };
     let key = DocumentKey::new(DocumentKind::CaBundle, of.namespace, of.name);
-    Document::of(key, of.generation, Audience::All, &body)
+    Document::encode(key, of.generation, Audience::All, &body)
 }

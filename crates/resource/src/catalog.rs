@@ -15,13 +15,13 @@ use crate::delivery_settings::{DEFAULT_POOL, DeliverySettings};
 use crate::edge_settings::EdgeSettings;
 use crate::kind::{EventSettings, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::{Pacing, SharedLimits};
-use crate::reach::Reachable;
+use crate::reach::RecipientRestrictions;
 use crate::recipients::Recipients;
 use crate::return_path::ReturnPaths;
-use crate::route::{Former, FormerSender, SmartHost};
+use crate::route::{RetiredRoute, RetiredSender, SmartHost};
 use crate::sink::Sink;
 use crate::target::Target;
-use crate::tenancy::Removed;
+use crate::tenancy::RemovedDeclarations;
 use crate::token_issuer::TokenIssuer;
 use crate::wildcard::Declarations;
 
@@ -59,7 +59,7 @@ pub struct Principal {
 
 /// How the mail of one domain is signed (RFC 6376).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dkim {
+pub struct DkimSettings {
     /// Tenant that answers for the mail.
     pub tenant: Arc<str>,
     /// The domain, which is what `d=` says; `*.shop.example` signs for all below with `d=shop.example`.
@@ -67,14 +67,14 @@ pub struct Dkim {
     /// Keys of its own: selector, and name of the Secret that holds the private key.
     pub keys: Vec<(Arc<str>, Arc<str>)>,
     /// Mail waits while no key can sign; else it goes unsigned.
-    pub defer_without: bool,
+    pub defer_without_key: bool,
     /// Header fields to sign in addition to the usual ones, as they were written.
     pub sign_headers: Arc<[Arc<str>]>,
 }
 
 /// When deferred mail is tried again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Retry {
+pub struct RetrySchedule {
     /// Wait after the first deferral.
     pub first: Duration,
     /// The longest wait.
@@ -85,16 +85,16 @@ pub struct Retry {
     pub delay_notice_after: Option<Duration>,
 }
 
-impl Default for Retry {
-    fn default() -> Retry {
-        Retry::from(&RetrySpec::default())
+impl Default for RetrySchedule {
+    fn default() -> RetrySchedule {
+        RetrySchedule::from(&RetrySpec::default())
     }
 }
 
-impl From<&RetrySpec> for Retry {
-    fn from(spec: &RetrySpec) -> Retry {
+impl From<&RetrySpec> for RetrySchedule {
+    fn from(spec: &RetrySpec) -> RetrySchedule {
         let hours = |n: u32| Duration::from_secs(u64::from(n) * 3600);
-        Retry {
+        RetrySchedule {
             first: Duration::from_secs(spec.first_seconds.into()),
             max: Duration::from_secs(spec.max_seconds.into()),
             give_up_after: hours(spec.give_up_after_hours),
@@ -118,7 +118,7 @@ pub struct Catalog {
     pub(crate) outdated: Option<Arc<str>>,
     /// Which declaration holds for a domain; the maps below are by what was declared.
     pub(crate) declared: Arc<Declarations>,
-    pub(crate) removed: Removed,
+    pub(crate) removed: RemovedDeclarations,
     /// The private networks in which next hops may be; `None`: all.
     pub(crate) next_hop_networks: Option<Vec<IpNet>>,
     /// `None`: the default.
@@ -128,7 +128,7 @@ pub struct Catalog {
     pub(crate) token_issuer: Option<TokenIssuer>,
     pub(crate) inbound: HashMap<Arc<str>, Inbound>,
     /// Domains that are declared no more: nothing is accepted for them.
-    pub(crate) retired: HashMap<Arc<str>, Former>,
+    pub(crate) retired: HashMap<Arc<str>, RetiredRoute>,
     /// Most specific network first, then by tenant and domain: the order in which a null sender finds its principal.
     pub(crate) allowed_senders: Vec<AllowedSender>,
     /// Where in `grants` a domain's networks are.
@@ -136,17 +136,17 @@ pub struct Catalog {
     /// The pool's smart hosts, in order.
     pub(crate) smart_hosts: Arc<[SmartHost]>,
     /// Those of the mail from a domain, by what was declared.
-    pub(crate) smart_hosts_of: HashMap<Arc<str>, Arc<[SmartHost]>>,
+    pub(crate) smart_hosts_by_domain: HashMap<Arc<str>, Arc<[SmartHost]>>,
     /// Those of domains that are declared no more, for mail that waits.
-    pub(crate) former_senders: Vec<FormerSender>,
+    pub(crate) former_senders: Vec<RetiredSender>,
     /// Token endpoints may be at private addresses.
     pub(crate) private_token_endpoints: bool,
     /// Who may get mail.
-    pub(crate) reachable: Reachable,
+    pub(crate) reachable: RecipientRestrictions,
     pub(crate) resolvers: Vec<SocketAddr>,
-    pub(crate) retry: Retry,
+    pub(crate) retry: RetrySchedule,
     pub(crate) log_addresses: AddressDetail,
-    pub(crate) dkim: Vec<Dkim>,
+    pub(crate) dkim: Vec<DkimSettings>,
     pub(crate) edge: Option<EdgeSettings>,
     /// What the relay is called.
     pub(crate) hostname: Option<Arc<str>>,
@@ -171,9 +171,9 @@ pub struct Catalog {
 impl Catalog {
     /// The same, with a note that what is declared since cannot be used, and why; `None`: this is what is declared.
     #[must_use]
-    pub fn with_outdated(&self, why: Option<&str>) -> Catalog {
+    pub fn with_outdated(&self, reason: Option<&str>) -> Catalog {
         Catalog {
-            outdated: why.map(Into::into),
+            outdated: reason.map(Into::into),
             ..self.clone()
         }
     }
@@ -201,14 +201,14 @@ impl Catalog {
                     .get(declared)?
                     .iter()
                     .map(|&n| &self.allowed_senders[n]);
-                own.find(|grant| grant.network.contains(&address))
+                own.find(|allowed| allowed.network.contains(&address))
             }
             None => self
                 .allowed_senders
                 .iter()
-                .find(|grant| grant.network.contains(&address)),
+                .find(|allowed| allowed.network.contains(&address)),
         };
-        found.map(|grant| &grant.principal)
+        found.map(|allowed| &allowed.principal)
     }
 
     /// The client is in a network that may send from some domain.
@@ -220,7 +220,9 @@ impl Catalog {
     pub fn permits(&self, tenant: &str, address: IpAddr) -> bool {
         let address = address.to_canonical();
         let mut all = self.allowed_senders.iter();
-        all.any(|grant| *grant.principal.tenant == *tenant && grant.network.contains(&address))
+        all.any(|allowed| {
+            *allowed.principal.tenant == *tenant && allowed.network.contains(&address)
+        })
     }
 
     /// Whether mail servers at an address that a tenant chose may be connected to.
@@ -269,7 +271,7 @@ impl Catalog {
     }
 
     /// Keeps signing for a domain that is declared no more, unless somebody says for the same tenant how it is signed.
-    pub(crate) fn keep_signing(&mut self, former: Dkim) {
+    pub(crate) fn keep_signing(&mut self, former: DkimSettings) {
         let mut all = self.dkim.iter();
         if !all.any(|one| (&one.tenant, &one.domain) == (&former.tenant, &former.domain)) {
             self.dkim.push(former);
@@ -279,14 +281,14 @@ impl Catalog {
     /// What is declared in a directory after something else was, at `now_ms` since 1970: mail that waits for a domain that left it keeps
     /// its route and its signature for as long as the node runs.
     #[must_use]
-    pub fn after(mut self, before: &Catalog, now_ms: u64) -> Catalog {
+    pub fn carry_over_from(mut self, before: &Catalog, now_ms: u64) -> Catalog {
         for (domain, former) in &before.retired {
             self.keep_route(domain, former.clone());
         }
         for (domain, inbound) in &before.inbound {
             if !self.inbound.contains_key(domain) {
                 let targets = inbound.targets.clone();
-                self.keep_route(domain, Former::since(now_ms, targets));
+                self.keep_route(domain, RetiredRoute::since(now_ms, targets));
             }
         }
         self.keep_senders_of(before);
@@ -300,7 +302,7 @@ impl Catalog {
         }
         let is_declared = |domain: &str| self.declared.named(domain).is_some();
         let signed = before.dkim.iter();
-        let gone: Vec<Dkim> = signed
+        let gone: Vec<DkimSettings> = signed
             .filter(|dkim| !is_declared(&dkim.domain))
             .cloned()
             .collect();
@@ -309,17 +311,17 @@ impl Catalog {
     }
 
     /// The domains whose mail is to be signed.
-    pub fn dkim(&self) -> &[Dkim] {
+    pub fn dkim(&self) -> &[DkimSettings] {
         &self.dkim
     }
 
     /// The `domain` of the RelayDomain that says who may send from a domain: its own, or a wildcard.
-    pub fn sender_of(&self, domain: &str) -> Option<&str> {
+    pub fn outbound_declaration(&self, domain: &str) -> Option<&str> {
         self.declared.outbound(domain).map(|declared| &**declared)
     }
 
     /// When deferred mail is tried again.
-    pub fn retry(&self) -> &Retry {
+    pub fn retry(&self) -> &RetrySchedule {
         &self.retry
     }
 
@@ -414,7 +416,7 @@ impl Catalog {
     }
 
     /// The domains that take mail, in order, as they were declared.
-    pub fn receivers(&self) -> impl Iterator<Item = (&str, &Inbound)> {
+    pub fn inbound_domains(&self) -> impl Iterator<Item = (&str, &Inbound)> {
         let mut all: Vec<_> = self.inbound.iter().collect();
         all.sort_by_key(|(domain, _)| *domain);
         all.into_iter()
@@ -423,8 +425,12 @@ impl Catalog {
 
     /// The tenants and domains that may send, for `check` and `status`.
     pub fn senders(&self) -> impl Iterator<Item = (&str, IpNet, &Principal)> {
-        self.allowed_senders
-            .iter()
-            .map(|grant| (&*grant.principal.domain, grant.network, &grant.principal))
+        self.allowed_senders.iter().map(|allowed| {
+            (
+                &*allowed.principal.domain,
+                allowed.network,
+                &allowed.principal,
+            )
+        })
     }
 }

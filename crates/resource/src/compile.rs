@@ -18,14 +18,14 @@ use crate::catalog::Catalog;
 use crate::delivery_settings::DeliverySettings;
 use crate::document::{Document, DocumentKey, DocumentKind};
 use crate::edge_settings::EdgeSettings;
-use crate::encode::{self, Fault, Habitat};
-use crate::error::{Invalid, Problem};
+use crate::encode::{self, FieldError, ResourceSource};
+use crate::error::{InvalidResources, Problem};
 use crate::hostname::parse_hostname;
 use crate::kind::{
     DkimMode, DomainOwnership, RelayClusterSpec, RelayDomainSpec, SubmissionAccountSpec,
 };
-use crate::ownership::{Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, outside};
-use crate::parse::{self, Place, Resource, parse_file};
+use crate::ownership::{Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, disallowed_networks};
+use crate::parse::{self, Resource, SourceLocation, parse_file};
 use crate::route::SmartHost;
 use crate::table::Documents;
 use crate::validate::parse_network;
@@ -78,7 +78,7 @@ pub struct KeyFile {
     pub selector: String,
     /// Where it is.
     pub secret_name: String,
-    /// The domain names smart hosts ([`crate::encode::KeyUse`]).
+    /// The domain names smart hosts ([`crate::encode::DkimKeyInfo`]).
     pub has_smart_hosts: bool,
 }
 
@@ -124,7 +124,7 @@ impl Compiled {
             .documents
             .iter()
             .map(|one| (one.key.clone(), one.body.clone()));
-        let rejected = documents.take(all, []);
+        let rejected = documents.apply_changes(all, []);
         // They were compiled by this very program. Only names to log in with may also come from files that others wrote.
         let is_account =
             |(key, _): &(DocumentKey, String)| key.kind == DocumentKind::SubmissionAccount;
@@ -156,7 +156,7 @@ impl Compiled {
 
 /// Compiles the resources of a directory, given as (file name, text), to what one node asks. All faults are reported
 /// together; with any, there is no catalog.
-pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, Invalid> {
+pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, InvalidResources> {
     Ok(compile_dir(files)?.catalog())
 }
 
@@ -164,7 +164,7 @@ pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, Invalid> {
 ///
 /// # Errors
 /// All faults, together.
-pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, Invalid> {
+pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, InvalidResources> {
     // The order of a directory is chance; the order of errors must not be.
     files.sort();
     let mut problems = Vec::new();
@@ -176,7 +176,7 @@ pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, Invalid
         problems,
         compiled: Compiled::default(),
         cluster: None,
-        bounds_networks: false,
+        restricts_networks: false,
         signed: HashSet::new(),
         senders: HashMap::new(),
         logins: HashMap::new(),
@@ -190,7 +190,7 @@ struct Compiler<'a> {
     /// The RelayCluster and its namespace, when one was declared: it binds as on Kubernetes.
     cluster: Option<(&'a str, &'a RelayClusterSpec)>,
     /// It has `access.networks`, even an empty one.
-    bounds_networks: bool,
+    restricts_networks: bool,
     /// Tenants' domains that name keys of their own.
     signed: HashSet<(&'a str, String)>,
     /// By tenant: the domains that accounts send from (true), and wildcards that cover one (false).
@@ -200,15 +200,15 @@ struct Compiler<'a> {
 }
 
 impl<'a> Compiler<'a> {
-    fn compile(mut self, documents: &'a [parse::Document]) -> Result<Compiled, Invalid> {
-        self.refuse_doubles(documents);
+    fn compile(mut self, documents: &'a [parse::Document]) -> Result<Compiled, InvalidResources> {
+        self.reject_duplicates(documents);
         // The cluster first: it bounds the domains.
         for document in documents {
-            self.not_a_domain(document);
+            self.compile_cluster_or_pool(document);
         }
         self.find_signed(documents);
         self.find_senders(documents);
-        let mut claims: HashMap<String, &Place> = HashMap::new();
+        let mut claims: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
             if let Resource::RelayDomain(spec) = &document.resource {
                 self.domain(document, spec, &mut claims);
@@ -225,7 +225,7 @@ impl<'a> Compiler<'a> {
         self.compiled.documents.sort_by(|a, b| a.key.cmp(&b.key));
         match self.problems.is_empty() {
             true => Ok(self.compiled),
-            false => Err(Invalid {
+            false => Err(InvalidResources {
                 problems: self.problems,
             }),
         }
@@ -244,8 +244,8 @@ impl<'a> Compiler<'a> {
     }
 
     /// One resource of a name; one cluster and one pool of each kind a directory, because a process is a node of one.
-    fn refuse_doubles(&mut self, documents: &[parse::Document]) {
-        let mut seen: HashMap<String, &Place> = HashMap::new();
+    fn reject_duplicates(&mut self, documents: &[parse::Document]) {
+        let mut seen: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
             let (key, text) = match document.resource.kind() {
                 "RelayDomain" | "SubmissionAccount" | "EventSink" => (
@@ -266,12 +266,12 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    fn not_a_domain(&mut self, document: &'a parse::Document) {
+    fn compile_cluster_or_pool(&mut self, document: &'a parse::Document) {
         let place = &document.place;
         match &document.resource {
             Resource::RelayCluster(spec) => {
                 self.cluster = Some((&document.tenant, spec));
-                self.bounds_networks = place.is_written(&["spec", "access", "networks"]);
+                self.restricts_networks = place.is_present(&["spec", "access", "networks"]);
                 if spec.access.ownership() == DomainOwnership::DNS {
                     let text = "only the operator asks the DNS who owns a domain; write `domainOwnership: Trust`";
                     self.problems
@@ -284,13 +284,13 @@ impl<'a> Compiler<'a> {
                 let pool = applied_pool::document(DocumentKind::EdgePool, document.named(), spec);
                 self.compiled.pool_documents.push(pool);
                 self.compiled.edge = self.faults(place, encode::edge_pool(spec));
-                self.compiled.edge_hostname = written(spec.hostname.as_deref());
+                self.compiled.edge_hostname = pool_hostname(spec.hostname.as_deref());
             }
             Resource::DeliveryPool(spec) => {
                 let pool =
                     applied_pool::document(DocumentKind::DeliveryPool, document.named(), spec);
                 self.compiled.pool_documents.push(pool);
-                self.compiled.delivery_hostname = written(spec.egress.hostname.as_deref());
+                self.compiled.delivery_hostname = pool_hostname(spec.egress.hostname.as_deref());
                 if spec.egress.proxy.is_some() {
                     let text = "only the operator applies this field; remove it, and set \
                                 HTTPS_PROXY, HTTP_PROXY and NO_PROXY for the delivery nodes";
@@ -320,7 +320,7 @@ impl<'a> Compiler<'a> {
         &mut self,
         document: &'a parse::Document,
         spec: &RelayDomainSpec,
-        claims: &mut HashMap<String, &'a Place>,
+        claims: &mut HashMap<String, &'a SourceLocation>,
     ) {
         let place = &document.place;
         let domain = match parse_declared(&spec.domain) {
@@ -337,10 +337,10 @@ impl<'a> Compiler<'a> {
         }
         claims.insert(domain.clone(), place);
         self.warn(document, spec, &domain);
-        let compiled = encode::relay_domain(document.named(), spec, Habitat::Files);
+        let compiled = encode::relay_domain(document.named(), spec, ResourceSource::Files);
         self.compiled
             .documents
-            .extend(self_faults(&mut self.problems, place, compiled));
+            .extend(record_faults(&mut self.problems, place, compiled));
         for refusal in self.refusals(document, spec) {
             self.problems
                 .push(place.problem(refusal.field(), refusal.to_string()));
@@ -394,7 +394,7 @@ impl<'a> Compiler<'a> {
             warn("spec.outbound.networks", text);
         }
         for (n, key) in outbound.dkim.keys.iter().enumerate() {
-            if matches!(keys::hide(&key.secret_name), Cow::Owned(_)) {
+            if matches!(keys::redact_keys(&key.secret_name), Cow::Owned(_)) {
                 warn(
                     &format!("spec.outbound.dkim.keys[{n}].secretName"),
                     "a key seems to stand here, where everybody can read it who reads this file: put it into \
@@ -431,7 +431,7 @@ impl<'a> Compiler<'a> {
             let namespace = document.tenant.clone();
             return vec![Refusal::EveryDomain { namespace }];
         }
-        if !self.bounds_networks && document.tenant == namespace {
+        if !self.restricts_networks && document.tenant == namespace {
             return Vec::new();
         }
         let bound: Vec<IpNet> = access
@@ -439,24 +439,28 @@ impl<'a> Compiler<'a> {
             .iter()
             .filter_map(|text| parse_network(text).ok())
             .collect();
-        outside(spec, &bound)
+        disallowed_networks(spec, &bound)
     }
 
-    fn faults<T>(&mut self, place: &Place, result: Result<T, Vec<Fault>>) -> Option<T> {
-        self_faults(&mut self.problems, place, result)
+    fn faults<T>(
+        &mut self,
+        place: &SourceLocation,
+        result: Result<T, Vec<FieldError>>,
+    ) -> Option<T> {
+        record_faults(&mut self.problems, place, result)
     }
 }
 
 /// A pool's name for its nodes. What is wrong with it is a fault of the pool.
-fn written(hostname: Option<&str>) -> Option<String> {
+fn pool_hostname(hostname: Option<&str>) -> Option<String> {
     parse_hostname(hostname?).ok().flatten()
 }
 
 /// The value, or its faults noted.
-fn self_faults<T>(
+fn record_faults<T>(
     problems: &mut Vec<Problem>,
-    place: &Place,
-    result: Result<T, Vec<Fault>>,
+    place: &SourceLocation,
+    result: Result<T, Vec<FieldError>>,
 ) -> Option<T> {
     match result {
         Ok(value) => Some(value),

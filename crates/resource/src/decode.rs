@@ -9,8 +9,8 @@ use mail::{AddressDetail, Mailbox};
 use prost::Message;
 use sasl::Verifier;
 
-use crate::addresses::Addresses;
-use crate::catalog::{Inbound, Retry};
+use crate::addresses::AddressPattern;
+use crate::catalog::{Inbound, RetrySchedule};
 use crate::document::{
     AccountBody, ClusterBody, CredentialBody, DomainBody, KeyBody, LimitsBody, OutboundBody,
     RetryBody,
@@ -18,23 +18,23 @@ use crate::document::{
 use crate::hostname::parse_hostname;
 use crate::kind::{DkimAlgorithm, EventSettings, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::Pacing;
-use crate::reach::Reachable;
+use crate::reach::RecipientRestrictions;
 use crate::recipients::Recipients;
 use crate::route::SmartHost;
 use crate::seal::Sealed;
 use crate::smart_host;
-use crate::target::target_of;
+use crate::target::decode_target;
 use crate::validate::{parse_label, parse_network};
 use crate::wildcard::parse_declared;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Cluster {
     pub resolvers: Vec<SocketAddr>,
-    pub retry: Option<Retry>,
+    pub retry: Option<RetrySchedule>,
     pub log_addresses: AddressDetail,
     pub hostname: Option<Arc<str>>,
     pub private_token_endpoints: bool,
-    pub reachable: Reachable,
+    pub reachable: RecipientRestrictions,
     pub events: EventSettings,
     pub suppression: SuppressionSettings,
     pub sink_networks: Vec<IpNet>,
@@ -84,7 +84,7 @@ pub struct Key {
 pub(crate) struct Login {
     pub username: Arc<str>,
     pub verifiers: Vec<Verifier>,
-    pub senders: Arc<[Addresses]>,
+    pub senders: Arc<[AddressPattern]>,
     /// `None`: that of the domain of its first sender.
     pub class: Option<Arc<str>>,
     pub networks: Vec<IpNet>,
@@ -145,7 +145,7 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
             .map(|text| parse_network(text))
             .collect::<Result<_, _>>()?,
         pacing: match &body.pacing {
-            Some(pacing) => Arc::new(Pacing::of_body(pacing)?),
+            Some(pacing) => Arc::new(Pacing::from_body(pacing)?),
             None => Arc::default(),
         },
         next_hop_networks: body
@@ -163,13 +163,13 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
     })
 }
 
-fn reachable(body: &ClusterBody) -> Result<Reachable, String> {
+fn reachable(body: &ClusterBody) -> Result<RecipientRestrictions, String> {
     let only_to = body
         .declared_only_to()
         .iter()
-        .map(|text| Addresses::parse(text));
-    let catch = body.catch.as_ref().map(|target| target_of(target, ""));
-    Ok(Reachable {
+        .map(|text| AddressPattern::parse(text));
+    let catch = body.catch.as_ref().map(|target| decode_target(target, ""));
+    Ok(RecipientRestrictions {
         only_to: only_to.collect::<Result<_, _>>()?,
         catch: catch.transpose()?,
         redirect_to: match body.redirect_to.as_str() {
@@ -179,8 +179,8 @@ fn reachable(body: &ClusterBody) -> Result<Reachable, String> {
     })
 }
 
-fn retry(body: RetryBody) -> Retry {
-    Retry::from(&RetrySpec {
+fn retry(body: RetryBody) -> RetrySchedule {
+    RetrySchedule::from(&RetrySpec {
         first_seconds: body.first_seconds,
         max_seconds: body.max_seconds,
         give_up_after_hours: body.give_up_after_hours,
@@ -198,10 +198,10 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, String> {
             targets: inbound
                 .targets
                 .iter()
-                .map(|target| target_of(target, &tenant))
+                .map(|target| decode_target(target, &tenant))
                 .collect::<Result<_, String>>()?,
-            recipients: Recipients::of(inbound.recipients),
-            verification: Verification::of_number(inbound.verification),
+            recipients: Recipients::from_body(inbound.recipients),
+            verification: Verification::from_number(inbound.verification),
         }),
     };
     let signing = body.outbound.as_ref().map(OutboundBody::signing);
@@ -224,7 +224,7 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, String> {
             smart_hosts: outbound
                 .smart_hosts
                 .into_iter()
-                .map(|body| smart_host::of_body(body, &tenant))
+                .map(|body| smart_host::from_body(body, &tenant))
                 .collect::<Result<_, String>>()?,
         }),
     };
@@ -261,7 +261,7 @@ pub(crate) fn signing_key(body: KeyBody) -> Result<Key, String> {
 pub(crate) fn login(body: AccountBody) -> Result<Login, String> {
     let verifiers = body.verifiers.iter().map(|text| text.parse::<Verifier>());
     let networks = body.networks.iter().map(|text| parse_network(text));
-    let senders = body.senders.iter().map(|text| Addresses::parse(text));
+    let senders = body.senders.iter().map(|text| AddressPattern::parse(text));
     Ok(Login {
         username: body.username.into(),
         verifiers: verifiers

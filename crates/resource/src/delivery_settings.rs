@@ -60,7 +60,8 @@ impl DeliverySettings {
             dane: pool.dane,
             ca: None,
             pool: DEFAULT_POOL.into(),
-            pool_limits: SharedLimits::default().with(shared_limits::written(&pool.pool_limits)),
+            pool_limits: SharedLimits::default()
+                .with_overrides(shared_limits::written(&pool.pool_limits)),
         }
     }
 

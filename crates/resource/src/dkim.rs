@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
-use keys::{Fault, Kind, PrivateKey, base64};
+use keys::{KeyAlgorithm, KeyError, PrivateKey, base64};
 
 use crate::kind::DkimAlgorithm;
 
 /// Octets of one character string of a TXT record (RFC 1035 section 3.3.14).
-const STRING_OCTETS_MAX: usize = 255;
+const STRING_BYTES_MAX: usize = 255;
 /// The label under which the keys of a domain are.
 const LABEL: &str = "_domainkey";
 
@@ -21,7 +21,7 @@ pub struct PublicKey {
     /// How it signs.
     pub algorithm: DkimAlgorithm,
     /// `p=`: the SubjectPublicKeyInfo of RSA, the 32 octets of Ed25519.
-    pub octets: Vec<u8>,
+    pub bytes: Vec<u8>,
 }
 
 /// How what was found compares with what should be there.
@@ -40,40 +40,40 @@ impl PublicKey {
     ///
     /// # Errors
     /// DKIM cannot sign with it.
-    pub fn of_private(key: &PrivateKey) -> Result<PublicKey, Fault> {
+    pub fn from_private(key: &PrivateKey) -> Result<PublicKey, KeyError> {
         key.check_for_dkim()?;
-        if key.kind() == Kind::Ed25519 {
+        if key.kind() == KeyAlgorithm::Ed25519 {
             let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.pkcs8());
             return Ok(PublicKey {
                 algorithm: DkimAlgorithm::Ed25519,
-                octets: pair
-                    .map_err(|_| Fault::Inconsistent)?
+                bytes: pair
+                    .map_err(|_| KeyError::Inconsistent)?
                     .public_key()
                     .as_ref()
                     .to_vec(),
             });
         }
-        let pair = rsa::KeyPair::from_pkcs8(key.pkcs8()).map_err(|_| Fault::Inconsistent)?;
+        let pair = rsa::KeyPair::from_pkcs8(key.pkcs8()).map_err(|_| KeyError::Inconsistent)?;
         let info: PublicKeyX509Der<'_> = pair
             .public_key()
             .as_der()
-            .map_err(|_| Fault::Inconsistent)?;
+            .map_err(|_| KeyError::Inconsistent)?;
         Ok(PublicKey {
             algorithm: DkimAlgorithm::RSA2048,
-            octets: info.as_ref().to_vec(),
+            bytes: info.as_ref().to_vec(),
         })
     }
 
     /// Of a record's text; `None`: it is no record of a key that is valid.
-    pub fn of_record(text: &str) -> Option<PublicKey> {
+    pub fn from_record(text: &str) -> Option<PublicKey> {
         let tags = tags(text)?;
         let algorithm = match tags.get("k").map_or("rsa", String::as_str) {
             "rsa" => DkimAlgorithm::RSA2048,
             "ed25519" => DkimAlgorithm::Ed25519,
             _ => return None,
         };
-        let octets = base64::decode(tags.get("p")?)?;
-        (!octets.is_empty()).then_some(PublicKey { algorithm, octets })
+        let bytes = base64::decode(tags.get("p")?)?;
+        (!bytes.is_empty()).then_some(PublicKey { algorithm, bytes })
     }
 
     /// The record's text.
@@ -82,7 +82,7 @@ impl PublicKey {
             DkimAlgorithm::RSA2048 => "rsa",
             DkimAlgorithm::Ed25519 => "ed25519",
         };
-        format!("v=DKIM1; k={kind}; p={}", base64::encode(&self.octets))
+        format!("v=DKIM1; k={kind}; p={}", base64::encode(&self.bytes))
     }
 
     /// Compares with a record that was found.
@@ -93,8 +93,10 @@ impl PublicKey {
         // RFC 6376 section 3.6.1: `v` may be absent.
         let version = tags.get("v").map_or("DKIM1", String::as_str);
         match tags.get("p") {
-            Some(octets) if octets.is_empty() && version == "DKIM1" => Comparison::Revoked,
-            Some(_) if version == "DKIM1" && PublicKey::of_record(found).as_ref() == Some(self) => {
+            Some(bytes) if bytes.is_empty() && version == "DKIM1" => Comparison::Revoked,
+            Some(_)
+                if version == "DKIM1" && PublicKey::from_record(found).as_ref() == Some(self) =>
+            {
                 Comparison::Same
             }
             _ => Comparison::Other,
@@ -162,7 +164,7 @@ pub fn split(text: &str) -> String {
     let mut rest = text;
     while !rest.is_empty() {
         // Records of keys are ASCII; anything else is cut before a character.
-        let mut end = rest.len().min(STRING_OCTETS_MAX);
+        let mut end = rest.len().min(STRING_BYTES_MAX);
         while !rest.is_char_boundary(end) {
             end -= 1;
         }
@@ -203,10 +205,10 @@ mod tests {
 
     use super::*;
 
-    fn key(algorithm: DkimAlgorithm, octets: &[u8]) -> PublicKey {
+    fn key(algorithm: DkimAlgorithm, bytes: &[u8]) -> PublicKey {
         PublicKey {
             algorithm,
-            octets: octets.to_vec(),
+            bytes: bytes.to_vec(),
         }
     }
 
@@ -215,7 +217,7 @@ mod tests {
         // Appendix A.1 and A.2: the seed in PKCS#8, and the records of both keys.
         let private = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n-----END PRIVATE KEY-----\n";
         let private = keys::private_key(private.as_bytes()).expect("a key");
-        let made = PublicKey::of_private(&private).expect("its public half");
+        let made = PublicKey::from_private(&private).expect("its public half");
         let record = "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
         assert_eq!(made.record(), record);
         assert_eq!(made.compare(record), Comparison::Same);
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_the_keys_record_is_told_apart() {
+    fn other_and_revoked_records_are_detected() {
         let rsa = key(DkimAlgorithm::RSA2048, b"abc");
         assert_eq!(rsa.compare("p=YWJj"), Comparison::Same);
         for other in [
@@ -267,7 +269,7 @@ mod tests {
             for algorithm in [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519] {
                 let (a, b) = (key(algorithm, &a), key(algorithm, &b));
                 prop_assert_eq!(a.compare(&a.record()), Comparison::Same);
-                prop_assert_eq!(PublicKey::of_record(&a.record()), Some(a.clone()));
+                prop_assert_eq!(PublicKey::from_record(&a.record()), Some(a.clone()));
                 prop_assert_eq!(a.compare(&b.record()) == Comparison::Same, a == b);
             }
         }
@@ -287,7 +289,7 @@ mod tests {
                     _ => prop_assert_eq!(byte, b' '),
                 }
             }
-            prop_assert!(strings.iter().all(|string| string.len() <= STRING_OCTETS_MAX));
+            prop_assert!(strings.iter().all(|string| string.len() <= STRING_BYTES_MAX));
             prop_assert_eq!(strings.concat(), text.into_bytes());
         }
     }

@@ -16,10 +16,10 @@ pub use bodies::*;
 pub use pacing::*;
 
 /// Octets of a document's key, `Kind/namespace/name`: three names of Kubernetes (63 octets; a DkimKey's name 128).
-pub const KEY_OCTETS_MAX: usize = 256;
+pub const KEY_BYTES_MAX: usize = 256;
 /// Octets of a document's body: a RelayDomain with all its targets, networks and recipients has about 28 KiB. What takes more is refused
 /// where it is declared; a queue node keeps them all in memory.
-pub const BODY_OCTETS_MAX: usize = 32 << 10;
+pub const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// Which nodes get a document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -154,7 +154,7 @@ pub struct Document {
 }
 
 impl Document {
-    pub(crate) fn of(
+    pub(crate) fn encode(
         key: DocumentKey,
         generation: u64,
         audience: Audience,
@@ -184,13 +184,13 @@ pub const PAUSES_KEY: &str = "Pauses/postroad/manual";
 pub const RESERVED_RECIPIENTS: &str = "ReservedRecipients/";
 
 /// A document that queue nodes write for themselves. Those who follow what is declared pass it by.
-pub fn is_of_queue(key: &str) -> bool {
+pub fn is_queue_internal(key: &str) -> bool {
     key == UPGRADE_KEY || key == PAUSES_KEY || key.starts_with(RESERVED_RECIPIENTS)
 }
 
 /// SHA-256 of some octets.
-pub fn sha256(octets: &[u8]) -> [u8; 32] {
+pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
-    out.copy_from_slice(digest(&SHA256, octets).as_ref());
+    out.copy_from_slice(digest(&SHA256, bytes).as_ref());
     out
 }

@@ -60,7 +60,7 @@ pub struct ListenerSettings {
     /// Whether clients log in.
     pub auth: AuthUse,
     /// Networks whose clients may log in without TLS.
-    pub clear_networks: Vec<IpNet>,
+    pub cleartext_login_networks: Vec<IpNet>,
 }
 
 impl SmtpExtension {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxies_are_named_as_people_type_lists() {
+    fn proxy_networks_parse_from_list() {
         let proxies: ProxyNetworks = "10.0.0.0/8, 2001:db8::/32".parse().unwrap();
         for (address, trusted) in [
             ("10.1.2.3", true),

@@ -5,31 +5,31 @@ use std::iter::Enumerate;
 use std::slice::Iter;
 
 pub use crate::kind::delivery_pool::encode::delivery_pool;
-pub use crate::kind::dkim_key::encode::{KeyUse, dkim_key};
+pub use crate::kind::dkim_key::encode::{DkimKeyInfo, dkim_key};
 pub use crate::kind::edge_pool::encode::edge_pool;
 pub use crate::kind::event_sink::encode::event_sink;
 pub use crate::kind::queue_pool::encode::queue_pool;
 pub use crate::kind::relay_cluster::encode::relay_cluster;
-pub use crate::kind::relay_domain::encode::{held_domain, relay_domain};
+pub use crate::kind::relay_domain::encode::{placeholder_domain, relay_domain};
 pub use crate::kind::submission_account::encode::{
     AccountSecret, account_username, submission_account,
 };
 
 pub use crate::ca_bundle::ca_bundle;
-use crate::document::{BODY_OCTETS_MAX, Document};
+use crate::document::{BODY_BYTES_MAX, Document};
 pub use crate::smart_host::credential;
 pub use crate::token_issuer::token_issuer;
 
 /// What is wrong with one field.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct FieldError {
     /// As `spec.inbound.targets[0].host`.
     pub field: String,
     /// What is wrong and what to write.
     pub text: String,
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for FieldError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", self.field, self.text)
     }
@@ -37,7 +37,7 @@ impl std::fmt::Display for Fault {
 
 /// Where a resource is read: what Services are called there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Habitat {
+pub enum ResourceSource {
     /// A Service is a host of the cluster's DNS.
     Kubernetes,
     /// There are none.
@@ -46,7 +46,7 @@ pub enum Habitat {
 
 /// Names a resource in its cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Named<'a> {
+pub struct ResourceId<'a> {
     /// `metadata.namespace`.
     pub namespace: &'a str,
     /// `metadata.name`.
@@ -57,15 +57,15 @@ pub struct Named<'a> {
 
 /// Faults as they are found.
 #[derive(Default)]
-pub(crate) struct Check {
-    pub faults: Vec<Fault>,
+pub(crate) struct Validator {
+    pub faults: Vec<FieldError>,
 }
 
-impl Check {
+impl Validator {
     pub fn fault(&mut self, field: impl Into<String>, text: impl Into<String>) {
-        self.faults.push(Fault {
+        self.faults.push(FieldError {
             field: field.into(),
-            text: keys::hide(&text.into()).into_owned(),
+            text: keys::redact_keys(&text.into()).into_owned(),
         });
     }
 
@@ -102,18 +102,18 @@ impl Check {
 
     /// The document, if nothing is wrong. One that is too large is a fault of its resource: the queue would refuse it with all that is
     /// declared beside it.
-    pub fn document(mut self, document: Option<Document>) -> Result<Document, Vec<Fault>> {
-        let octets = document.as_ref().map_or(0, |one| one.body.len());
-        if octets > BODY_OCTETS_MAX {
+    pub fn document(mut self, document: Option<Document>) -> Result<Document, Vec<FieldError>> {
+        let size = document.as_ref().map_or(0, |one| one.body.len());
+        if size > BODY_BYTES_MAX {
             let text = format!(
-                "all that is written here takes {octets} octets, and nodes get at most {BODY_OCTETS_MAX}; shorten its longest list"
+                "all that is written here takes {size} octets, and nodes get at most {BODY_BYTES_MAX}; shorten its longest list"
             );
             self.fault("spec", text);
         }
-        self.done(document)
+        self.finish(document)
     }
 
-    pub fn done<T>(self, value: Option<T>) -> Result<T, Vec<Fault>> {
+    pub fn finish<T>(self, value: Option<T>) -> Result<T, Vec<FieldError>> {
         match value {
             Some(value) if self.faults.is_empty() => Ok(value),
             _ => Err(self.faults),

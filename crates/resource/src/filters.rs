@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::encode::Check;
+use crate::encode::Validator;
 use crate::kind::edge_pool::filters::{
     ANSWERS_MAX, BLOCK_LISTS_MAX, MILTER_SECONDS_MAX, MILTERS_MAX, ZONE_OCTETS_MAX,
 };
@@ -14,7 +14,7 @@ use crate::kind::{BlockListAction, BlockListSpec, MilterFailure, MilterMail, Mil
 use crate::validate::{bounded, parse_domain, parse_host, parse_label};
 
 /// Octets of the path of a Unix socket: `sun_path` of Linux, less the final zero.
-const SOCKET_PATH_OCTETS_MAX: usize = 107;
+const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// A milter that an edge node asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,10 +48,10 @@ pub enum MilterAddress {
 impl MilterAddress {
     fn parse(text: &str) -> Result<MilterAddress, String> {
         if let Some(path) = text.strip_prefix("unix:/") {
-            let fits = (1..SOCKET_PATH_OCTETS_MAX).contains(&path.len());
+            let fits = (1..SOCKET_PATH_BYTES_MAX).contains(&path.len());
             if !fits || path.contains(char::is_control) {
                 return Err(format!(
-                    "`{text}` names no socket; write a path of at most {SOCKET_PATH_OCTETS_MAX} octets, like unix:/run/milter.sock"
+                    "`{text}` names no socket; write a path of at most {SOCKET_PATH_BYTES_MAX} octets, like unix:/run/milter.sock"
                 ));
             }
             return Ok(MilterAddress::Unix(format!("/{path}").into()));
@@ -101,7 +101,7 @@ pub struct BlockListSettings {
     pub zone: Arc<str>,
     /// What happens to the mail of a client that it lists.
     pub action: BlockListAction,
-    /// The answers that count; empty: the usual ones. Ask [`BlockListSettings::lists`].
+    /// The answers that count; empty: the usual ones. Ask [`BlockListSettings::is_listing`].
     pub answers: Vec<Ipv4Addr>,
 }
 
@@ -110,7 +110,7 @@ impl BlockListSettings {
     ///
     /// Entries are in 127.0.0.0/8 (RFC 5782 section 2.3); other answers come from resolvers that rewrite missing names, and from zones that
     /// changed hands. Lists answer 127.0.0.1 or 127.255.255.x to resolvers that they do not serve.
-    pub fn lists(&self, answer: Ipv4Addr) -> bool {
+    pub fn is_listing(&self, answer: Ipv4Addr) -> bool {
         if !self.answers.is_empty() {
             return self.answers.contains(&answer);
         }
@@ -119,7 +119,7 @@ impl BlockListSettings {
 }
 
 /// The good ones of `spec.milters`; faults are noted.
-pub(crate) fn milters(check: &mut Check, specs: &[MilterSpec]) -> Arc<[MilterSettings]> {
+pub(crate) fn milters(check: &mut Validator, specs: &[MilterSpec]) -> Arc<[MilterSettings]> {
     let numbered = check.numbered("spec.milters", MILTERS_MAX, specs);
     let good = numbered.filter_map(|(n, spec)| {
         let field = |name: &str| format!("spec.milters[{n}].{name}");
@@ -143,7 +143,10 @@ pub(crate) fn milters(check: &mut Check, specs: &[MilterSpec]) -> Arc<[MilterSet
 }
 
 /// The good ones of `spec.blockLists`; faults are noted. A zone may stand twice: some of its answers refuse, and others mark.
-pub(crate) fn block_lists(check: &mut Check, specs: &[BlockListSpec]) -> Arc<[BlockListSettings]> {
+pub(crate) fn block_lists(
+    check: &mut Validator,
+    specs: &[BlockListSpec],
+) -> Arc<[BlockListSettings]> {
     let numbered = check.numbered("spec.blockLists", BLOCK_LISTS_MAX, specs);
     let good = numbered.filter_map(|(n, spec)| {
         let field = |name: &str| format!("spec.blockLists[{n}].{name}");

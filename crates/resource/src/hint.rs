@@ -25,11 +25,11 @@ const LOOKALIKES: &[(char, char)] = &[
 const RESERVED: [char; 4] = ['@', '`', '%', '*'];
 
 /// What to say after an error of a document that has so many lines before it; empty: the text shows no cause.
-pub(crate) fn of(text: &str, before: u64) -> String {
+pub(crate) fn for_parse_error(text: &str, line_offset: u64) -> String {
     if let Some(hint) = another_format(text) {
         return hint.into();
     }
-    let numbered = || (before + 1..).zip(text.lines());
+    let numbered = || (line_offset + 1..).zip(text.lines());
     if let Some((n, _)) = numbered().find(|(_, line)| line.trim_start().starts_with("```")) {
         return format!("; line {n} came along from a web page or chat: take it out");
     }
@@ -65,7 +65,7 @@ pub(crate) fn of(text: &str, before: u64) -> String {
     let mut typed = numbered().filter_map(|(n, line)| Some((n, mistyped(line)?)));
     match typed.next() {
         Some((n, hint)) => format!("; line {n} {hint}"),
-        None => lookalike(text, before),
+        None => lookalike(text, line_offset),
     }
 }
 
@@ -114,16 +114,16 @@ fn is_alias(word: &str) -> bool {
 }
 
 /// The first character, outside of comments, that only looks like one of YAML's.
-pub(crate) fn lookalike(text: &str, before: u64) -> String {
+pub(crate) fn lookalike(text: &str, line_offset: u64) -> String {
     if let Some(hint) = another_format(text) {
         return hint.into();
     }
-    for (n, line) in (before + 1..).zip(text.lines()) {
-        let said = line.split(" #").next().unwrap_or_default();
-        if said.trim_start().starts_with('#') {
+    for (n, line) in (line_offset + 1..).zip(text.lines()) {
+        let code = line.split(" #").next().unwrap_or_default();
+        if code.trim_start().starts_with('#') {
             continue;
         }
-        let found = LOOKALIKES.iter().find(|(wrong, _)| said.contains(*wrong));
+        let found = LOOKALIKES.iter().find(|(wrong, _)| code.contains(*wrong));
         if let Some((wrong, right)) = found {
             return format!("; line {n} has `{wrong}` where YAML has `{right}`: write that");
         }

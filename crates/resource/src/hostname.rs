@@ -8,13 +8,13 @@ use crate::catalog::Catalog;
 use crate::validate::parse_domain;
 
 /// Endings of names that mean something on one machine, or in one Kubernetes cluster.
-const LOCAL: [&str; 4] = ["localhost", "localdomain", "svc", "cluster.local"];
+const LOCAL_SUFFIXES: [&str; 4] = ["localhost", "localdomain", "svc", "cluster.local"];
 /// Endings that private networks use. Who writes such a name means it; a machine that merely has one is not known by it elsewhere.
-const PRIVATE: [&str; 6] = ["local", "internal", "lan", "home", "home.arpa", "intranet"];
+const PRIVATE_SUFFIXES: [&str; 6] = ["local", "internal", "lan", "home", "home.arpa", "intranet"];
 
 /// The names that a node could have, in the order in which they count, each as [`parse_hostname`] gives it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Names<'a> {
+pub struct HostnameCandidates<'a> {
     /// Of its pool: `spec.hostname` of an EdgePool, `spec.egress.hostname` of a DeliveryPool.
     pub pool: Option<&'a str>,
     /// Of its process: `--hostname` or `POSTROAD_HOSTNAME`.
@@ -34,10 +34,10 @@ pub struct Hostname<'a> {
     pub qualified: bool,
 }
 
-impl<'a> Names<'a> {
+impl<'a> HostnameCandidates<'a> {
     /// The first name that other hosts may know, else the first of all.
     pub fn decide(self) -> Hostname<'a> {
-        let Names {
+        let HostnameCandidates {
             pool,
             process,
             cluster,
@@ -45,13 +45,23 @@ impl<'a> Names<'a> {
         } = self;
         // A pool may well be one for the inside, and is named so on purpose. Where it has no name, the operator gives its nodes that
         // of their Service by flag.
-        let pool = pool.map(|name| (name, name.contains('.') && !ends(name, &LOCAL[..2])));
-        let said = |name| (name, is_qualified(name));
-        let found = |name| (name, is_qualified(name) && !ends(name, &PRIVATE));
+        let pool = pool.map(|name| {
+            (
+                name,
+                name.contains('.') && !has_suffix(name, &LOCAL_SUFFIXES[..2]),
+            )
+        });
+        let configured = |name| (name, is_qualified(name));
+        let found = |name| {
+            (
+                name,
+                is_qualified(name) && !has_suffix(name, &PRIVATE_SUFFIXES),
+            )
+        };
         let all = [
             pool,
-            process.map(said),
-            cluster.map(said),
+            process.map(configured),
+            cluster.map(configured),
             machine.map(found),
         ];
         let mut given = all.into_iter().flatten();
@@ -63,10 +73,10 @@ impl<'a> Names<'a> {
 
 /// The name has a dot, and an ending that is known outside.
 fn is_qualified(name: &str) -> bool {
-    name.contains('.') && !ends(name, &LOCAL)
+    name.contains('.') && !has_suffix(name, &LOCAL_SUFFIXES)
 }
 
-fn ends(name: &str, endings: &[&str]) -> bool {
+fn has_suffix(name: &str, endings: &[&str]) -> bool {
     let ends = |ending: &&str| {
         let rest = name.strip_suffix(*ending);
         rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -85,7 +95,7 @@ pub struct ProcessName {
 
 impl ProcessName {
     /// Of a process that was told its name.
-    pub fn of(name: &str) -> ProcessName {
+    pub fn explicit(name: &str) -> ProcessName {
         ProcessName {
             given: Some(name.into()),
             machine: None,
@@ -108,7 +118,7 @@ impl ProcessName {
     }
 
     fn with<'a>(&'a self, catalog: Option<&'a Catalog>, pool: Option<&'a str>) -> Hostname<'a> {
-        let names = Names {
+        let names = HostnameCandidates {
             pool,
             process: self.given.as_deref(),
             cluster: catalog.and_then(Catalog::hostname),
@@ -156,7 +166,7 @@ mod tests {
 
     fn decide(names: [Option<&str>; 4]) -> (String, bool) {
         let [pool, process, cluster, machine] = names;
-        let names = Names {
+        let names = HostnameCandidates {
             pool,
             process,
             cluster,
@@ -167,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_name_that_others_may_know_counts() {
+    fn first_qualified_name_wins() {
         let all = [
             Some("pool.example"),
             Some("flag.example"),
@@ -185,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn without_such_a_name_the_first_one_is_for_people_only() {
+    fn falls_back_to_first_unqualified_name() {
         for name in [
             "15b0717dc4c2",
             "relay-delivery-7f9c4-x2k",
@@ -208,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_taken_as_people_write_it() {
+    fn hostname_is_normalized_and_validated() {
         for text in [
             "mail.example.org",
             "Mail.Example.ORG",

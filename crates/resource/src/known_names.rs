@@ -54,7 +54,11 @@ impl Catalog {
                 names.add_host(target, n == 0);
             }
         }
-        for hosts in self.smart_hosts_of.values().chain([&self.smart_hosts]) {
+        for hosts in self
+            .smart_hosts_by_domain
+            .values()
+            .chain([&self.smart_hosts])
+        {
             let first = hosts.iter().position(takes_any_domain);
             for (n, host) in hosts.iter().enumerate() {
                 names.add_host(&host.target, first == Some(n) || !takes_any_domain(host));
@@ -74,7 +78,7 @@ impl Catalog {
             .peekable();
         senders.peek().is_none()
             || senders.any(|one| {
-                let own = self.smart_hosts_of.get(&one.domain);
+                let own = self.smart_hosts_by_domain.get(&one.domain);
                 own.is_none_or(|hosts| !hosts.iter().any(takes_any_domain))
             })
     }

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use serde::de::value::StrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
 
-use crate::node::{Meaning, Node, Value, is_same_word};
+use crate::node::{Node, ScalarValue, Value, is_same_word};
 
 /// Words for yes and no, in any letter case (YAML 1.1 has them all).
 const YES: [&str; 4] = ["true", "yes", "on", "y"];
@@ -48,11 +48,11 @@ impl Wrong {
     }
 
     /// A field that is there again, perhaps in another spelling.
-    pub fn twice(field: &str) -> Wrong {
-        Wrong::new("stands here twice; keep one of them").under(field)
+    pub fn duplicate(field: &str) -> Wrong {
+        Wrong::new("stands here twice; keep one of them").with_parent(field)
     }
 
-    fn under(mut self, part: &str) -> Wrong {
+    fn with_parent(mut self, part: &str) -> Wrong {
         self.field = match self.field.as_str() {
             "" => part.to_owned(),
             field if field.starts_with('[') => format!("{part}{field}"),
@@ -76,7 +76,7 @@ impl de::Error for Wrong {
     }
 
     fn duplicate_field(field: &'static str) -> Wrong {
-        Wrong::twice(field)
+        Wrong::duplicate(field)
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Wrong> {
 ///
 /// # Errors
 /// There is none; all are named.
-pub(crate) fn field_of(key: &str, fields: &[&'static str]) -> Result<&'static str, Wrong> {
+pub(crate) fn resolve_field(key: &str, fields: &[&'static str]) -> Result<&'static str, Wrong> {
     let exact = fields.iter().find(|field| **field == key);
     let found = exact.or_else(|| fields.iter().find(|field| is_same_word(field, key)));
     found.copied().ok_or_else(|| {
@@ -100,7 +100,7 @@ pub(crate) fn field_of(key: &str, fields: &[&'static str]) -> Result<&'static st
                 .into(),
             false => format!("unknown field `{key}`; {}", fields_here(fields)),
         };
-        Wrong::new(text).under(key)
+        Wrong::new(text).with_parent(key)
     })
 }
 
@@ -125,9 +125,9 @@ struct Reader<'n>(&'n Node);
 impl<'n> Reader<'n> {
     /// The word that stands here, without the blanks around it, and without quotation marks that an editor turned into
     /// typographic ones: YAML takes those for a part of the word.
-    fn word(self, wanted: &str) -> Result<&'n str, Wrong> {
+    fn scalar(self, expected: &str) -> Result<&'n str, Wrong> {
         match &self.0.value {
-            Value::Plain { spelt, .. } => Ok(spelt),
+            Value::Plain { raw: spelt, .. } => Ok(spelt),
             Value::Text(text) => {
                 let text = text.trim();
                 let bare = text
@@ -135,31 +135,34 @@ impl<'n> Reader<'n> {
                     .and_then(|text| text.strip_suffix(QUOTES));
                 Ok(bare.map_or(text, str::trim))
             }
-            _ => Err(self.wrong(wanted)),
+            _ => Err(self.type_error(expected)),
         }
     }
 
-    fn wrong(self, wanted: &str) -> Wrong {
-        Wrong::new(format!("{} stands here; write {wanted}", self.0.shown()))
+    fn type_error(self, expected: &str) -> Wrong {
+        Wrong::new(format!(
+            "{} stands here; write {expected}",
+            self.0.describe()
+        ))
     }
 
     fn number<T: TryFrom<i128> + Display>(self, min: T, max: T) -> Result<T, Wrong> {
-        let wanted = format!("a whole number from {min} to {max}");
-        let word = self.word(&wanted)?;
+        let expected = format!("a whole number from {min} to {max}");
+        let word = self.scalar(&expected)?;
         let meant = match &self.0.value {
             Value::Plain {
-                means: Meaning::Unsigned(value),
+                parsed: ScalarValue::Unsigned(value),
                 ..
             } => Some(i128::from(*value)),
             // `25.0`, as programs write whole numbers that they hold as floating point.
             Value::Plain {
-                means: Meaning::Float(value),
+                parsed: ScalarValue::Float(value),
                 ..
             } if value.fract() == 0.0 => Some(*value as i128),
             _ => word.parse::<i128>().ok(),
         };
         let number = meant.and_then(|number| T::try_from(number).ok());
-        number.ok_or_else(|| self.wrong(&wanted))
+        number.ok_or_else(|| self.type_error(&expected))
     }
 }
 
@@ -178,11 +181,11 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         match &self.0.value {
             Value::Null => visitor.visit_unit(),
-            Value::Plain { means, .. } => match *means {
-                Meaning::Bool(value) => visitor.visit_bool(value),
-                Meaning::Unsigned(value) => visitor.visit_u64(value),
-                Meaning::Signed(value) => visitor.visit_i64(value),
-                Meaning::Float(value) => visitor.visit_f64(value),
+            Value::Plain { parsed: means, .. } => match *means {
+                ScalarValue::Bool(value) => visitor.visit_bool(value),
+                ScalarValue::Unsigned(value) => visitor.visit_u64(value),
+                ScalarValue::Signed(value) => visitor.visit_i64(value),
+                ScalarValue::Float(value) => visitor.visit_f64(value),
             },
             Value::Text(text) => visitor.visit_str(text),
             Value::List(items) => visitor.visit_seq(Items(items.iter().enumerate())),
@@ -195,12 +198,12 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-        let word = self.word("true or false")?;
+        let word = self.scalar("true or false")?;
         let is_in = |words: &[&str]| words.iter().any(|one| one.eq_ignore_ascii_case(word));
         match (is_in(&YES), is_in(&NO)) {
             (true, _) => visitor.visit_bool(true),
             (_, true) => visitor.visit_bool(false),
-            _ => Err(self.wrong("true or false")),
+            _ => Err(self.type_error("true or false")),
         }
     }
 
@@ -211,7 +214,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     );
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-        visitor.visit_str(self.word("one text")?)
+        visitor.visit_str(self.scalar("one text")?)
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
@@ -236,17 +239,17 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         match &self.0.value {
             Value::List(items) => visitor.visit_seq(Items(items.iter().enumerate())),
-            Value::Plain { spelt: one, .. } | Value::Text(one) => {
-                Err(self.wrong(&format!("a list: [{one}]")))
+            Value::Plain { raw: one, .. } | Value::Text(one) => {
+                Err(self.type_error(&format!("a list: [{one}]")))
             }
-            _ => Err(self.wrong("a list")),
+            _ => Err(self.type_error("a list")),
         }
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         match &self.0.value {
             Value::Map(_) => self.deserialize_any(visitor),
-            _ => Err(self.wrong("names with values, as {name: value}")),
+            _ => Err(self.type_error("names with values, as {name: value}")),
         }
     }
 
@@ -262,7 +265,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
                 known: Some(fields),
                 value: None,
             }),
-            _ => Err(self.wrong(&format!("fields, or {{}}; {}", fields_here(fields)))),
+            _ => Err(self.type_error(&format!("fields, or {{}}; {}", fields_here(fields)))),
         }
     }
 
@@ -272,8 +275,8 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         words: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Wrong> {
-        let wanted = one_of(words);
-        let word = self.word(&wanted)?;
+        let expected = one_of(words);
+        let word = self.scalar(&expected)?;
         let says = |these: &[&str]| these.iter().any(|one| one.eq_ignore_ascii_case(word));
         let named = words.iter().find(|one| is_same_word(one, word));
         let meant = named.or_else(|| {
@@ -284,7 +287,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
             };
             words.iter().find(|one| same.contains(one))
         });
-        let found: &'static str = meant.ok_or_else(|| self.wrong(&wanted))?;
+        let found: &'static str = meant.ok_or_else(|| self.type_error(&expected))?;
         let found: StrDeserializer<'static, Wrong> = found.into_deserializer();
         visitor.visit_enum(found)
     }
@@ -309,7 +312,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         let value = seed.deserialize(Reader(item));
         value
             .map(Some)
-            .map_err(|wrong| wrong.under(&format!("[{n}]")))
+            .map_err(|wrong| wrong.with_parent(&format!("[{n}]")))
     }
 }
 
@@ -330,7 +333,7 @@ impl<'de> de::MapAccess<'de> for Fields<'_> {
         while let Some(((key, node), rest)) = self.rest.split_first() {
             self.rest = rest;
             let name = match self.known {
-                Some(known) => field_of(key, known)?,
+                Some(known) => resolve_field(key, known)?,
                 None => key.as_str(),
             };
             // A field with nothing behind it has its default, as an API server sees it.
@@ -351,8 +354,8 @@ impl<'de> de::MapAccess<'de> for Fields<'_> {
             .ok_or_else(|| Wrong::new("a value without a name"))?;
         let value = seed.deserialize(Reader(node));
         value.map_err(|wrong| match name {
-            VERIFIERS => Wrong::new("write a list of verifiers, as `postroad account` makes them; a password does not stand here").under(name),
-            _ => wrong.under(name),
+            VERIFIERS => Wrong::new("write a list of verifiers, as `postroad account` makes them; a password does not stand here").with_parent(name),
+            _ => wrong.with_parent(name),
         })
     }
 }

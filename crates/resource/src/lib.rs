@@ -90,40 +90,41 @@ mod validate;
 mod wildcard;
 
 pub use account::Account;
-pub use account_claims::{AccountClaim, AccountRefusal, SenderDomains, judge_accounts};
+pub use account_claims::{AccountClaim, AccountRefusal, SenderDomains, validate_accounts};
 pub use address_scope::{AddressScope, ForbiddenAddress, address_scope, check_next_hop};
-pub use addresses::Addresses;
+pub use addresses::AddressPattern;
 pub use ca_bundle::{CA_FILE, CaBundle, CaBundleError, read_ca_bundle};
-pub use catalog::{Catalog, Dkim, Inbound, Principal, Retry};
+pub use catalog::{Catalog, DkimSettings, Inbound, Principal, RetrySchedule};
 pub use compile::{
     AccountFile, CaFile, Compiled, CredentialFile, KeyFile, SinkFile, compile_dir, load_dir,
 };
 pub use delivery_settings::DeliverySettings;
 pub use document::{Audience, Document, DocumentKey, DocumentKind, Requirement};
 pub use edge_settings::{EdgeSettings, ListenerSettings, ProxyNetworks};
-pub use error::{Invalid, Problem};
+pub use error::{InvalidResources, Problem};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
-pub use hostname::{Hostname, Names, ProcessName, parse_hostname};
+pub use hostname::{Hostname, HostnameCandidates, ProcessName, parse_hostname};
 pub use kind::*;
 pub use known_names::KnownNames;
 pub use names::{KINDS, KindNames, kind_named};
 pub use ownership::{
-    CHALLENGE_LABEL, Claim, Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, challenge, judge,
+    CHALLENGE_LABEL, Cluster, DomainClaim, NAMESPACE_NAME_LABEL, Refusal, admits, challenge,
+    resolve_domain_claims,
 };
 pub use parse::{Metadata, declares_account, declares_nothing};
-pub use reach::{CAUGHT_TENANT_PREFIX, Reach};
+pub use reach::{CAUGHT_TENANT_PREFIX, RecipientDisposition};
 pub use recipients::Recipients;
-pub use report_domains::{ReportDomain, ReportDomains};
+pub use report_domains::{DsnSenderDomain, DsnSenderDomains};
 pub use requirement::pool_for_older_nodes;
-pub use retired::{HEARD_MS, Retired, domain_of_key, retire};
+pub use retired::{RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire};
 pub use route::{OAuthClient, Route, SmartHost, SmartHostLimits, SmartHostLogin};
 #[cfg(feature = "kube")]
 pub use schema::crds;
 pub use sink::{Sink, SinkSecrets};
 pub use table::{Documents, Key};
 pub use target::{Host, Target, TlsPolicy};
-pub use tenancy::Accepted;
-pub use text::{file_bytes_max, text_of};
+pub use tenancy::AcceptanceInfo;
+pub use text::{decode_text, file_bytes_max};
 pub use token_issuer::TokenIssuer;
-pub use validate::{DOMAIN_OCTETS_MAX, parse_domain, parse_label, parse_quantity, parse_resolver};
+pub use validate::{DOMAIN_BYTES_MAX, parse_domain, parse_label, parse_quantity, parse_resolver};
 pub use wildcard::{EVERY_DOMAIN, apex, parse_declared, wildcards_of};

@@ -8,9 +8,9 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::Spanned;
 
 /// Behind the name of a field that is there twice.
-const OF_THE_LIBRARY: &str = ", set DuplicateKeyPolicy in Options if acceptable";
+const DUPLICATE_KEY_ADVICE: &str = ", set DuplicateKeyPolicy in Options if acceptable";
 /// Events around a document that its text has no octets for.
-const EVENTS_ROUND: usize = 16;
+const EXTRA_EVENTS: usize = 16;
 
 /// Characters of a value that an error quotes.
 const SHOWN_CHARACTERS: usize = 80;
@@ -28,8 +28,8 @@ pub(crate) enum Value {
     Null,
     /// Without quotes, and a number or a boolean to YAML.
     Plain {
-        spelt: String,
-        means: Meaning,
+        raw: String,
+        parsed: ScalarValue,
     },
     Text(String),
     List(Vec<Node>),
@@ -38,7 +38,7 @@ pub(crate) enum Value {
 
 /// What YAML makes of a word without quotes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Meaning {
+pub(crate) enum ScalarValue {
     Bool(bool),
     Unsigned(u64),
     Signed(i64),
@@ -50,11 +50,11 @@ impl Node {
     ///
     /// # Errors
     /// It is not YAML: the line, and why.
-    pub fn parse(text: &str, before: u64) -> Result<Node, (u64, String)> {
+    pub fn parse(text: &str, line_offset: u64) -> Result<Node, (u64, String)> {
         // The size of the file bounds a document; a list of a hundred thousand resources is one.
         let budget = serde_saphyr::budget! {
-            max_events: text.len().saturating_mul(2).saturating_add(EVENTS_ROUND),
-            max_nodes: text.len().saturating_add(EVENTS_ROUND),
+            max_events: text.len().saturating_mul(2).saturating_add(EXTRA_EVENTS),
+            max_nodes: text.len().saturating_add(EXTRA_EVENTS),
         };
         let options = serde_saphyr::options! {
             // `on` and `yes` are words: a field that is on or off takes them too.
@@ -63,13 +63,13 @@ impl Node {
             budget: budget
         };
         serde_saphyr::from_str_with_options::<Spanned<Content>>(text, options)
-            .map(|found| node(found, text, before))
+            .map(|found| node(found, text, line_offset))
             .map_err(|error| {
-                let line = error.location().map_or(0, |at| at.line() + before);
-                let shown = serde_saphyr::render_options! { line_offset: before };
-                let text = error.render_with_options(shown);
+                let line = error.location().map_or(0, |at| at.line() + line_offset);
+                let describe = serde_saphyr::render_options! { line_offset: line_offset };
+                let text = error.render_with_options(describe);
                 // What the library says to programmers.
-                (line, text.replace(OF_THE_LIBRARY, ""))
+                (line, text.replace(DUPLICATE_KEY_ADVICE, ""))
             })
     }
 
@@ -110,10 +110,10 @@ impl Node {
     }
 
     /// For errors: what stands there.
-    pub fn shown(&self) -> String {
+    pub fn describe(&self) -> String {
         match &self.value {
             Value::Null => "nothing".into(),
-            Value::Plain { spelt, .. } => format!("`{spelt}`"),
+            Value::Plain { raw, .. } => format!("`{raw}`"),
             Value::Text(text) => match text.char_indices().nth(SHOWN_CHARACTERS) {
                 Some((end, _)) => format!("`{}…`", &text[..end]),
                 None => format!("`{text}`"),
@@ -139,32 +139,32 @@ pub(crate) fn letters(text: &str) -> impl Iterator<Item = char> {
     letters.map(|c| c.to_ascii_lowercase())
 }
 
-fn node(found: Spanned<Content>, text: &str, before: u64) -> Node {
+fn node(found: Spanned<Content>, text: &str, line_offset: u64) -> Node {
     let span = found.defined.span();
-    let spelt = || {
-        let (begin, octets) = (span.byte_offset()? as usize, span.byte_len()? as usize);
-        text.get(begin..begin.checked_add(octets)?)
+    let raw = || {
+        let (begin, len) = (span.byte_offset()? as usize, span.byte_len()? as usize);
+        text.get(begin..begin.checked_add(len)?)
             .map(|word| word.trim().to_owned())
     };
     let value = match found.value {
         Content::Null => Value::Null,
-        Content::Plain(means) => Value::Plain {
-            spelt: spelt().unwrap_or_else(|| means.to_string()),
-            means,
+        Content::Plain(parsed) => Value::Plain {
+            raw: raw().unwrap_or_else(|| parsed.to_string()),
+            parsed,
         },
         Content::Text(text) => Value::Text(text),
         Content::List(items) => {
             let items = items.into_iter();
-            Value::List(items.map(|item| node(item, text, before)).collect())
+            Value::List(items.map(|item| node(item, text, line_offset)).collect())
         }
         Content::Map(fields) => {
             let fields = fields.into_iter();
             let fields = fields.map(|(key, field)| {
-                let mut field = node(field, text, before);
+                let mut field = node(field, text, line_offset);
                 // A field is where its name is, also when what it holds begins below.
                 match key.referenced.line() {
                     0 => {}
-                    line => field.line = line + before,
+                    line => field.line = line + line_offset,
                 }
                 (key.value, field)
             });
@@ -172,25 +172,25 @@ fn node(found: Spanned<Content>, text: &str, before: u64) -> Node {
         }
     };
     Node {
-        line: found.referenced.line() + before,
+        line: found.referenced.line() + line_offset,
         value,
     }
 }
 
-impl fmt::Display for Meaning {
+impl fmt::Display for ScalarValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Meaning::Bool(value) => write!(f, "{value}"),
-            Meaning::Unsigned(value) => write!(f, "{value}"),
-            Meaning::Signed(value) => write!(f, "{value}"),
-            Meaning::Float(value) => write!(f, "{value}"),
+            ScalarValue::Bool(value) => write!(f, "{value}"),
+            ScalarValue::Unsigned(value) => write!(f, "{value}"),
+            ScalarValue::Signed(value) => write!(f, "{value}"),
+            ScalarValue::Float(value) => write!(f, "{value}"),
         }
     }
 }
 
 enum Content {
     Null,
-    Plain(Meaning),
+    Plain(ScalarValue),
     Text(String),
     List(Vec<Spanned<Content>>),
     Map(Vec<(Spanned<String>, Spanned<Content>)>),
@@ -220,19 +220,19 @@ impl<'de> Visitor<'de> for ContentVisitor {
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<Content, E> {
-        Ok(Content::Plain(Meaning::Bool(value)))
+        Ok(Content::Plain(ScalarValue::Bool(value)))
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<Content, E> {
-        Ok(Content::Plain(Meaning::Unsigned(value)))
+        Ok(Content::Plain(ScalarValue::Unsigned(value)))
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<Content, E> {
-        Ok(Content::Plain(Meaning::Signed(value)))
+        Ok(Content::Plain(ScalarValue::Signed(value)))
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Content, E> {
-        Ok(Content::Plain(Meaning::Float(value)))
+        Ok(Content::Plain(ScalarValue::Float(value)))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Content, E> {

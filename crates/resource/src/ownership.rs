@@ -32,7 +32,7 @@ pub struct Cluster<'a> {
 
 /// A RelayDomain that refers to the cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Claim<'a> {
+pub struct DomainClaim<'a> {
     /// Its namespace.
     pub namespace: &'a str,
     /// Its name.
@@ -47,7 +47,7 @@ pub struct Claim<'a> {
     pub proven: bool,
 }
 
-/// Why a claim does not count: reason and text of the condition `Accepted`.
+/// Why a claim does not count: reason and text of the condition `AcceptanceInfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// Its namespace is not admitted.
@@ -101,7 +101,7 @@ impl Refusal {
     }
 
     /// The claim still holds its name: what is to be mended is the owner's, and no wildcard may reach there meanwhile.
-    pub fn holds_name(&self) -> bool {
+    pub fn reserves_domain(&self) -> bool {
         matches!(
             self,
             Refusal::NetworkNotAllowed { .. } | Refusal::Invalid { .. }
@@ -160,14 +160,14 @@ impl std::fmt::Display for Refusal {
 /// The TXT record at `_postroad-challenge.<domain>` by which a domain's owner agrees to the claim of a namespace. It agrees to
 /// the domain and to all below it alike.
 pub fn challenge(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String {
-    let mut octets = cluster_id.to_vec();
+    let mut bytes = cluster_id.to_vec();
     // Neither names nor domains have a NUL.
-    octets.extend_from_slice(format!("{namespace}\0{}", apex(domain)).as_bytes());
-    let hash = sha256(&octets);
+    bytes.extend_from_slice(format!("{namespace}\0{}", apex(domain)).as_bytes());
+    let hash = sha256(&bytes);
     // 128 bits are enough for what nobody gains by guessing.
     let hex: String = hash[..16]
         .iter()
-        .map(|octet| format!("{octet:02x}"))
+        .map(|byte| format!("{byte:02x}"))
         .collect();
     format!("postroad-challenge={hex}")
 }
@@ -188,18 +188,21 @@ pub fn admits(cluster: Cluster<'_>, namespace: &str, labels: &BTreeMap<String, S
 
 /// Judges all claims to domains of one cluster; the answers are in their order. Whatever order they come in, the same
 /// claims count.
-pub fn judge(cluster: Cluster<'_>, claims: &[Claim<'_>]) -> Vec<Result<(), Refusal>> {
-    let asked = cluster.access.ownership() == DomainOwnership::DNS;
-    let standing: Vec<Result<String, Refusal>> = claims
+pub fn resolve_domain_claims(
+    cluster: Cluster<'_>,
+    claims: &[DomainClaim<'_>],
+) -> Vec<Result<(), Refusal>> {
+    let proof_required = cluster.access.ownership() == DomainOwnership::DNS;
+    let eligible: Vec<Result<String, Refusal>> = claims
         .iter()
-        .map(|claim| stand(cluster, claim, asked))
+        .map(|claim| check_eligibility(cluster, claim, proof_required))
         .collect();
     let age = |n: usize| (claims[n].created, claims[n].namespace, claims[n].name);
     let mut holders: HashMap<&str, usize> = HashMap::new();
     let mut overruled: HashMap<usize, usize> = HashMap::new();
     // Wildcards after the domains that they are below.
     for wildcards in [false, true] {
-        for (n, domain) in standing.iter().enumerate() {
+        for (n, domain) in eligible.iter().enumerate() {
             let Some(domain) = domain.as_deref().ok() else {
                 continue;
             };
@@ -233,7 +236,7 @@ pub fn judge(cluster: Cluster<'_>, claims: &[Claim<'_>]) -> Vec<Result<(), Refus
                 domain: domain.clone(),
                 holder: format!("{}/{}", claims[holder].namespace, claims[holder].name),
             }),
-            _ => outside(claims[n].spec, &bound)
+            _ => disallowed_networks(claims[n].spec, &bound)
                 .into_iter()
                 .next()
                 .map_or(Ok(()), Err),
@@ -256,7 +259,7 @@ pub fn judge(cluster: Cluster<'_>, claims: &[Claim<'_>]) -> Vec<Result<(), Refus
             text: format!("{}: {text}", return_path::FIELD),
         })
     };
-    standing.iter().enumerate().map(answer).collect()
+    eligible.iter().enumerate().map(answer).collect()
 }
 
 /// The field and the error of a smart host whose `sender` is in another tenant's domain.
@@ -279,7 +282,11 @@ pub(crate) fn foreign_sender(
 }
 
 /// The domain, when the claim may compete for it.
-fn stand(cluster: Cluster<'_>, claim: &Claim<'_>, asked: bool) -> Result<String, Refusal> {
+fn check_eligibility(
+    cluster: Cluster<'_>,
+    claim: &DomainClaim<'_>,
+    proof_required: bool,
+) -> Result<String, Refusal> {
     if !admits(cluster, claim.namespace, claim.labels) {
         let namespace = claim.namespace.into();
         return Err(Refusal::NamespaceNotAllowed { namespace });
@@ -291,14 +298,14 @@ fn stand(cluster: Cluster<'_>, claim: &Claim<'_>, asked: bool) -> Result<String,
         return Err(Refusal::EveryDomain { namespace });
     }
     // Nobody owns every domain, and who runs the cluster need not ask.
-    match asked && !claim.proven && !every {
+    match proof_required && !claim.proven && !every {
         true => Err(Refusal::OwnershipNotVerified { domain }),
         false => Ok(domain),
     }
 }
 
 /// The networks that do not lie inside the bound. What is no network at all is refused where it is compiled.
-pub(crate) fn outside(spec: &RelayDomainSpec, bound: &[IpNet]) -> Vec<Refusal> {
+pub(crate) fn disallowed_networks(spec: &RelayDomainSpec, bound: &[IpNet]) -> Vec<Refusal> {
     let networks = spec.outbound.iter().flat_map(|outbound| &outbound.networks);
     let out = |text: &str| {
         parse_network(text).is_ok_and(|network| !bound.iter().any(|outer| outer.contains(&network)))

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 use mail::EnhancedCode;
 
 use crate::document::{PacingBody, ProviderBody};
-use crate::encode::Check;
+use crate::encode::Validator;
 use crate::kind::PacingSpec;
 pub use crate::kind::ReplyAction;
 use crate::kind::relay_cluster::pacing::default_weight;
@@ -172,16 +172,16 @@ impl Pacing {
     ///
     /// # Errors
     /// A rule cannot be used, and why.
-    pub(crate) fn of_body(body: &PacingBody) -> Result<Pacing, String> {
-        BUILT_IN.with(body, false)
+    pub(crate) fn from_body(body: &PacingBody) -> Result<Pacing, String> {
+        BUILT_IN.with_overrides(body, false)
     }
 
     /// These providers and rules with those of `body`. The program that wrote it may have other built-in providers, so neither a name
     /// that is unknown here nor a suffix that is taken here is an error: the first matches no host, and the second changes its owner.
-    fn with(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, String> {
+    fn with_overrides(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, String> {
         let mut providers = BTreeMap::clone(&self.providers);
         for one in &body.providers {
-            let provider = changed(self.provider(&one.name), one, built_in);
+            let provider = merge_provider(self.provider(&one.name), one, built_in);
             providers.insert(provider.name.clone(), Arc::new(provider));
         }
         let with_own_mx = body.providers.iter().filter(|one| !one.mx.is_empty());
@@ -196,13 +196,13 @@ impl Pacing {
         for one in &body.tenants {
             let tenant = TenantPacing {
                 weight: one.weight.max(1),
-                limits: SharedLimits::default().with(one.limits),
+                limits: SharedLimits::default().with_overrides(one.limits),
             };
             tenants.insert(one.name.as_str().into(), tenant);
         }
         let mut rules = Vec::new();
         for one in &body.replies {
-            let rule = ReplyRule::of_body(one, built_in);
+            let rule = ReplyRule::from_body(one, built_in);
             rules.push(rule.map_err(|fault| format!("reply rule {}: {fault}", one.name))?);
         }
         if !body.without_built_in_replies {
@@ -219,7 +219,7 @@ impl Pacing {
 }
 
 /// A provider with the fields that `body` has, and otherwise those of `known`.
-fn changed(
+fn merge_provider(
     known: Option<&Arc<MailboxProvider>>,
     body: &ProviderBody,
     built_in: bool,
@@ -231,7 +231,7 @@ fn changed(
             Some(known) if body.mx.is_empty() => known.mx.clone(),
             _ => body.mx.iter().map(|one| one.as_str().into()).collect(),
         },
-        limits: limits.with(body.limits),
+        limits: limits.with_overrides(body.limits),
         messages_per_connection: match body.messages_per_connection {
             0 => known.and_then(|known| known.messages_per_connection),
             messages => Some(messages),
@@ -257,11 +257,11 @@ fn read_built_in(text: &str) -> Result<Pacing, String> {
         tenants: Arc::default(),
         rules: Vec::new().into(),
     };
-    let mut check = Check::default();
+    let mut check = Validator::default();
     let body = pacing_body(&mut check, &spec, &empty);
     let faults: Vec<String> = check.faults.iter().map(ToString::to_string).collect();
     match faults.is_empty() {
-        true => empty.with(&body, true),
+        true => empty.with_overrides(&body, true),
         false => Err(faults.join("; ")),
     }
 }

@@ -6,25 +6,25 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::encode::Named;
+use crate::encode::ResourceId;
 use crate::error::Problem;
 use crate::hint;
 use crate::kind::{
     API_VERSION, DEFAULT_NAMESPACE, DeliveryPoolSpec, EdgePoolSpec, EventSinkSpec, QueuePoolSpec,
     RelayClusterSpec, RelayDomainSpec, SubmissionAccountSpec,
 };
-use crate::lenient::{Wrong, field_of, read};
+use crate::lenient::{Wrong, read, resolve_field};
 use crate::names::kind_named;
 use crate::node::{Node, Value, is_same_word, letters};
 use crate::validate::parse_label;
 
 /// Octets of one file: far above what a person writes, far below what hurts a node.
-pub(crate) const FILE_OCTETS_MAX: usize = 16 << 20;
+pub(crate) const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// A resource with the place that it came from.
 #[derive(Debug)]
 pub(crate) struct Document {
-    pub place: Place,
+    pub place: SourceLocation,
     pub tenant: String,
     pub name: String,
     pub resource: Resource,
@@ -32,8 +32,8 @@ pub(crate) struct Document {
 
 impl Document {
     /// What its document is called.
-    pub fn named(&self) -> Named<'_> {
-        Named {
+    pub fn named(&self) -> ResourceId<'_> {
+        ResourceId {
             namespace: &self.tenant,
             name: &self.name,
             generation: 0,
@@ -43,7 +43,7 @@ impl Document {
 
 /// Where a resource was declared: the beginning of every error text.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct SourceLocation {
     pub file: String,
     pub document: usize,
     /// Where it begins; 0: not known.
@@ -54,10 +54,10 @@ pub(crate) struct Place {
     pub node: Option<Arc<Node>>,
 }
 
-impl Place {
+impl SourceLocation {
     pub fn problem(&self, field: impl Into<String>, text: impl Into<String>) -> Problem {
         // What is not understood is quoted, and may be a key in the wrong place.
-        let hidden = |text: String| keys::hide(&text).into_owned();
+        let hidden = |text: String| keys::redact_keys(&text).into_owned();
         let field = field.into();
         let line = self.node.as_ref().map(|node| node.line_of(&field));
         Problem {
@@ -85,7 +85,7 @@ impl Place {
     }
 
     /// The field stands in the document, with whatever value.
-    pub fn is_written(&self, path: &[&str]) -> bool {
+    pub fn is_present(&self, path: &[&str]) -> bool {
         let mut parts = path.iter();
         let root = self.node.as_deref();
         root.is_some_and(|root| parts.try_fold(root, |at, part| at.field(part)).is_some())
@@ -134,33 +134,35 @@ const ENVELOPE: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"]
 
 /// The documents of one file. Faults go to `problems`; the other documents are still read.
 pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) -> Vec<Document> {
-    let place = |document, line, node| Place {
+    let place = |document, line, node| SourceLocation {
         file: file.into(),
         document,
         line,
         resource: None,
         node,
     };
-    if text.len() > FILE_OCTETS_MAX {
-        let octets = text.len();
-        let text =
-            format!("the file has {octets} octets; split it, at most {FILE_OCTETS_MAX} a file");
+    if text.len() > FILE_BYTES_MAX {
+        let size = text.len();
+        let text = format!("the file has {size} octets; split it, at most {FILE_BYTES_MAX} a file");
         problems.push(place(1, 0, None).problem("", text));
         return Vec::new();
     }
     let mut found = Vec::new();
     for (n, part) in split(text).into_iter().enumerate() {
-        let root = match Node::parse(part.text, part.before) {
+        let root = match Node::parse(part.text, part.line_offset) {
             Ok(root) => root,
             Err((line, error)) => {
-                let text = format!("not YAML: {error}{}", hint::of(part.text, part.before));
+                let text = format!(
+                    "not YAML: {error}{}",
+                    hint::for_parse_error(part.text, part.line_offset)
+                );
                 problems.push(place(n + 1, line, None).problem("", text));
                 continue;
             }
         };
         // Searches the whole document, which may be a list of many wrong resources.
-        let lookalike = LazyCell::new(|| hint::lookalike(part.text, part.before));
-        for node in listed(root) {
+        let lookalike = LazyCell::new(|| hint::lookalike(part.text, part.line_offset));
+        for node in flatten_list(root) {
             if matches!(node.value, Value::Null) {
                 continue;
             }
@@ -187,9 +189,10 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
 pub fn declares_nothing(text: &str) -> bool {
     let is_null = |node: &Node| matches!(node.value, Value::Null);
     let is_empty = |part: &Part<'_>| {
-        Node::parse(part.text, part.before).is_ok_and(|root| listed(root).iter().all(is_null))
+        Node::parse(part.text, part.line_offset)
+            .is_ok_and(|root| flatten_list(root).iter().all(is_null))
     };
-    text.len() <= FILE_OCTETS_MAX && split(text).iter().all(is_empty)
+    text.len() <= FILE_BYTES_MAX && split(text).iter().all(is_empty)
 }
 
 /// Whether a text declares the SubmissionAccount of this namespace and name.
@@ -202,7 +205,7 @@ pub fn declares_account(text: &str, namespace: &str, name: &str) -> bool {
 }
 
 /// The items of a `kind: List`, as kubectl writes several objects; else the document itself.
-fn listed(mut root: Node) -> Vec<Node> {
+fn flatten_list(mut root: Node) -> Vec<Node> {
     let kind = match root.field("kind").map(|kind| &kind.value) {
         Some(Value::Text(kind)) => letters(kind).collect::<String>(),
         _ => return vec![root],
@@ -223,27 +226,27 @@ fn listed(mut root: Node) -> Vec<Node> {
 struct Part<'t> {
     text: &'t str,
     /// Lines of the file before it.
-    before: u64,
+    line_offset: u64,
 }
 
 /// Cuts at document markers (YAML 1.2 section 9.1.2: `---` and `...` at the start of a line are nothing else), without what says
 /// nothing.
 fn split(text: &str) -> Vec<Part<'_>> {
     let mut parts = Vec::new();
-    let (mut at, mut begin, mut before) = (0, 0, 0);
+    let (mut at, mut begin, mut line_offset) = (0, 0, 0);
     for (n, line) in (0..).zip(text.split_inclusive('\n')) {
         let is_end = |rest: &&str| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']);
         let marker = line.strip_prefix("---").or(line.strip_prefix("..."));
         let after = marker.filter(is_end);
         if let Some(after) = after {
             let text = &text[begin..at];
-            parts.push(Part { text, before });
-            (begin, before) = (at + line.len() - after.len(), n);
+            parts.push(Part { text, line_offset });
+            (begin, line_offset) = (at + line.len() - after.len(), n);
         }
         at += line.len();
     }
     let text = &text[begin..];
-    parts.push(Part { text, before });
+    parts.push(Part { text, line_offset });
     parts.retain(|part| !is_blank(part.text));
     parts
 }
@@ -259,11 +262,14 @@ fn is_blank(part: &str) -> bool {
 
 type Fault = (String, String);
 
-fn parse_document(place: &mut Place, node: &Node) -> Result<(String, String, Resource), Fault> {
+fn parse_document(
+    place: &mut SourceLocation,
+    node: &Node,
+) -> Result<(String, String, Resource), Fault> {
     let Value::Map(fields) = &node.value else {
         let text = format!(
             "{} stands here; a resource has the fields {}",
-            node.shown(),
+            node.describe(),
             ENVELOPE[..4].join(", ")
         );
         return Err((String::new(), text));
@@ -275,8 +281,8 @@ fn parse_document(place: &mut Place, node: &Node) -> Result<(String, String, Res
     }
     let mut seen = Vec::new();
     for (name, _) in fields {
-        let known = field_of(name, &ENVELOPE).and_then(|known| match seen.contains(&known) {
-            true => Err(Wrong::twice(known)),
+        let known = resolve_field(name, &ENVELOPE).and_then(|known| match seen.contains(&known) {
+            true => Err(Wrong::duplicate(known)),
             false => Ok(known),
         });
         seen.push(known.map_err(|wrong| (wrong.field, wrong.text))?);
@@ -288,7 +294,7 @@ fn parse_document(place: &mut Place, node: &Node) -> Result<(String, String, Res
     let under = |(field, text): Fault| (format!("metadata.{field}"), text);
     let name = required(metadata, "name", "a name like example-org").map_err(under)?;
     let name = parse_label(&name).map_err(|text| ("metadata.name".into(), text))?;
-    let tenant = match written_at(metadata, "namespace") {
+    let tenant = match non_null_field(metadata, "namespace") {
         None => DEFAULT_NAMESPACE.into(),
         Some(namespace) => read::<String>(namespace)
             .map_err(|wrong| wrong.text)
@@ -319,13 +325,13 @@ fn parse_document(place: &mut Place, node: &Node) -> Result<(String, String, Res
 }
 
 /// A field with something behind it.
-fn written_at<'n>(node: &'n Node, field: &str) -> Option<&'n Node> {
+fn non_null_field<'n>(node: &'n Node, field: &str) -> Option<&'n Node> {
     node.field(field)
         .filter(|found| !matches!(found.value, Value::Null))
 }
 
 fn required(node: &Node, field: &str, example: &str) -> Result<String, Fault> {
-    match written_at(node, field) {
+    match non_null_field(node, field) {
         Some(found) => read(found).map_err(|wrong| (field.to_owned(), wrong.text)),
         None => Err((field.into(), format!("missing; write {example}"))),
     }
@@ -335,7 +341,7 @@ fn required(node: &Node, field: &str, example: &str) -> Result<String, Fault> {
 /// nothing behind it is a spec of defaults.
 fn spec<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
     let none = Node::empty(node.line);
-    read(written_at(node, "spec").unwrap_or(&none)).map_err(|wrong| {
+    read(non_null_field(node, "spec").unwrap_or(&none)).map_err(|wrong| {
         let field = match wrong.field.as_str() {
             "" => "spec".to_owned(),
             field => format!("spec.{field}"),

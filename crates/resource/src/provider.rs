@@ -6,7 +6,7 @@ use crate::kind::SmartHostProvider;
 
 /// What is known of a provider.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Provider {
+pub(crate) struct ProviderPreset {
     /// Open connections of one account.
     pub(crate) connections: Option<u32>,
     /// Messages a minute of one account.
@@ -22,7 +22,7 @@ pub(crate) struct Provider {
 }
 
 /// Nothing.
-const UNKNOWN: Provider = Provider {
+const UNKNOWN: ProviderPreset = ProviderPreset {
     connections: None,
     messages_per_minute: None,
     recipients_per_day: None,
@@ -31,12 +31,12 @@ const UNKNOWN: Provider = Provider {
     rewrites: &[],
 };
 
-impl Provider {
+impl ProviderPreset {
     /// What its documents say.
-    pub(crate) fn of(provider: SmartHostProvider) -> Provider {
+    pub(crate) fn for_provider(provider: SmartHostProvider) -> ProviderPreset {
         match provider {
             // https://learn.microsoft.com/exchange/troubleshoot/send-emails/smtp-submission-improvements
-            SmartHostProvider::ExchangeOnline => Provider {
+            SmartHostProvider::ExchangeOnline => ProviderPreset {
                 connections: Some(3),
                 messages_per_minute: Some(30),
                 recipients_per_day: Some(10_000),
@@ -46,25 +46,25 @@ impl Provider {
             },
             // https://developers.google.com/workspace/gmail/imap/imap-smtp: messages. Each has a recipient at least, so as many recipients
             // are never too many messages.
-            SmartHostProvider::Gmail => Provider {
+            SmartHostProvider::Gmail => ProviderPreset {
                 recipients_per_day: Some(500),
                 recipients_per_message: Some(100),
                 ..UNKNOWN
             },
             // https://support.google.com/a/answer/166852: the same, of a paid account.
-            SmartHostProvider::GoogleWorkspace => Provider {
+            SmartHostProvider::GoogleWorkspace => ProviderPreset {
                 recipients_per_day: Some(2_000),
                 recipients_per_message: Some(100),
                 ..UNKNOWN
             },
             // https://support.google.com/a/answer/2956491: messages, and different recipients, of one user.
-            SmartHostProvider::GoogleWorkspaceRelay => Provider {
+            SmartHostProvider::GoogleWorkspaceRelay => ProviderPreset {
                 recipients_per_day: Some(10_000),
                 recipients_per_message: Some(100),
                 ..UNKNOWN
             },
             // https://docs.aws.amazon.com/ses/latest/dg/quotas.html. Rates are each account's own.
-            SmartHostProvider::AmazonSES => Provider {
+            SmartHostProvider::AmazonSES => ProviderPreset {
                 recipients_per_message: Some(50),
                 // Users report "554 Transaction failed: Duplicate header 'DKIM-Signature'".
                 single_signature: true,
@@ -80,19 +80,19 @@ impl Provider {
                 ..UNKNOWN
             },
             // https://www.twilio.com/docs/sendgrid/for-developers/sending-email/integrating-with-the-smtp-api. What a day has is the plan's.
-            SmartHostProvider::SendGrid => Provider {
+            SmartHostProvider::SendGrid => ProviderPreset {
                 connections: Some(10_000),
                 // The limit of its HTTP API; none is documented for SMTP.
                 recipients_per_message: Some(1_000),
                 ..UNKNOWN
             },
-            SmartHostProvider::Mailgun => Provider {
+            SmartHostProvider::Mailgun => ProviderPreset {
                 // The limit of its HTTP API; none is documented for SMTP.
                 recipients_per_message: Some(1_000),
                 ..UNKNOWN
             },
             // https://postmarkapp.com/developer/user-guide/send-email-with-smtp
-            SmartHostProvider::Postmark => Provider {
+            SmartHostProvider::Postmark => ProviderPreset {
                 recipients_per_message: Some(50),
                 // Unless the message has `X-PM-KeepID: true`.
                 rewrites: &["Message-ID"],

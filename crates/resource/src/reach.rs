@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mail::Mailbox;
 
-use crate::addresses::Addresses;
+use crate::addresses::AddressPattern;
 use crate::catalog::Catalog;
 use crate::target::Target;
 
@@ -13,7 +13,7 @@ pub const CAUGHT_TENANT_PREFIX: &str = "X-Postroad-Inbox: ";
 
 /// What becomes of mail to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum RecipientDisposition {
     /// It is delivered.
     Open,
     /// It goes to this address in the place of its own.
@@ -21,14 +21,14 @@ pub enum Reach {
     /// It goes to [`Catalog::inbox`].
     Caught,
     /// It is returned as undeliverable.
-    Closed,
+    Bounce,
 }
 
 /// What a RelayCluster says of it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reachable {
+pub(crate) struct RecipientRestrictions {
     /// Empty: everybody.
-    pub only_to: Vec<Addresses>,
+    pub only_to: Vec<AddressPattern>,
     /// Who gets all other mail.
     pub redirect_to: Option<Mailbox>,
     /// The inbox server that gets all other mail.
@@ -42,20 +42,20 @@ impl Catalog {
     }
 
     /// What becomes of mail to an address (`spec.delivery` of the RelayCluster).
-    pub fn reach(&self, recipient: &Mailbox) -> Reach {
-        let Reachable {
+    pub fn recipient_disposition(&self, recipient: &Mailbox) -> RecipientDisposition {
+        let RecipientRestrictions {
             only_to,
             redirect_to,
             catch,
         } = &self.reachable;
         let is_named = only_to.iter().any(|one| one.covers(recipient));
         match redirect_to {
-            _ if is_named => Reach::Open,
-            _ if catch.is_some() => Reach::Caught,
-            Some(to) if to == recipient => Reach::Open,
-            Some(to) => Reach::Redirected(to.to_string().into()),
-            None if only_to.is_empty() => Reach::Open,
-            None => Reach::Closed,
+            _ if is_named => RecipientDisposition::Open,
+            _ if catch.is_some() => RecipientDisposition::Caught,
+            Some(to) if to == recipient => RecipientDisposition::Open,
+            Some(to) => RecipientDisposition::Redirected(to.to_string().into()),
+            None if only_to.is_empty() => RecipientDisposition::Open,
+            None => RecipientDisposition::Bounce,
         }
     }
 }

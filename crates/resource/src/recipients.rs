@@ -22,7 +22,7 @@ pub enum Recipients {
 
 impl Recipients {
     /// A later program may know more ways: what this one does not know refuses nobody.
-    pub(crate) fn of(body: Option<RecipientsBody>) -> Recipients {
+    pub(crate) fn from_body(body: Option<RecipientsBody>) -> Recipients {
         match body {
             Some(RecipientsBody { mode: 1, mut list }) => {
                 list.sort_unstable();
@@ -34,7 +34,7 @@ impl Recipients {
     }
 
     /// Mail to this address of the domain is taken, as far as that is declared. That to postmaster always is (RFC 5321 section 4.5.1).
-    pub fn take(&self, mailbox: &Mailbox) -> bool {
+    pub fn accepts(&self, mailbox: &Mailbox) -> bool {
         let Recipients::List(list) = self else {
             return true;
         };
@@ -53,7 +53,7 @@ impl Recipients {
 }
 
 /// The hash of an entry of a list: an address of the domain that is declared, or a local part.
-pub(crate) fn listed(entry: &str, declared: &str) -> Result<u32, String> {
+pub(crate) fn hash_list_entry(entry: &str, declared: &str) -> Result<u32, String> {
     let wrong = || format!("`{entry}` is no address; write one like ann@shop.example, or ann");
     if let Ok(mailbox) = Mailbox::parse(entry, true) {
         let domain = mailbox.destination();

@@ -7,7 +7,7 @@ use mail::EnhancedCode;
 
 use crate::document::ReplyRuleBody;
 use crate::kind::ReplyAction;
-use crate::reply_text::{ReplyText, contains_name, folded};
+use crate::reply_text::{ReplyText, contains_name, normalize_text};
 
 /// Characters of a rule's phrase: a long sentence.
 const PHRASE_CHARACTERS_MAX: usize = 200;
@@ -43,12 +43,12 @@ struct Phrase {
 impl ReplyRule {
     /// # Errors
     /// The rule cannot be used, and why.
-    pub(crate) fn of_body(body: &ReplyRuleBody, built_in: bool) -> Result<ReplyRule, String> {
-        let action = ReplyAction::of_number(body.action);
+    pub(crate) fn from_body(body: &ReplyRuleBody, built_in: bool) -> Result<ReplyRule, String> {
+        let action = ReplyAction::from_number(body.action);
         let codes = body.codes.iter().map(String::as_str);
-        let codes = codes.map(CodePattern::of_reply_code);
+        let codes = codes.map(CodePattern::parse_reply_code);
         let enhanced = body.enhanced.iter().map(String::as_str);
-        let enhanced = enhanced.map(CodePattern::of_enhanced_code);
+        let enhanced = enhanced.map(CodePattern::parse_enhanced_code);
         let phrases = body.text.iter().map(|text| Phrase {
             text: text.clone(),
             has_name: contains_name(text),
@@ -140,7 +140,7 @@ impl ReplyAction {
     }
 
     /// The action of a number in a document. One that only a later program knows lets the message wait, which loses nothing.
-    pub fn of_number(number: u32) -> ReplyAction {
+    pub fn from_number(number: u32) -> ReplyAction {
         match number {
             1 => ReplyAction::SlowDown,
             2 => ReplyAction::FewerConnections,
@@ -159,9 +159,9 @@ pub(crate) struct CodePattern([Option<u16>; 3]);
 
 impl CodePattern {
     /// `421`, `45x` or `4xx`.
-    pub(crate) fn of_reply_code(text: &str) -> Result<CodePattern, String> {
+    pub(crate) fn parse_reply_code(text: &str) -> Result<CodePattern, String> {
         let digits = text.split_inclusive(|_: char| true);
-        let pattern = CodePattern::of_parts(digits).filter(|pattern| pattern.0[0].is_some());
+        let pattern = CodePattern::from_parts(digits).filter(|pattern| pattern.0[0].is_some());
         pattern.ok_or_else(|| {
             format!(
                 "`{text}` is no reply code of a failure; write three digits that begin with 4 or 5, with x for any digit, like 421 or 4xx"
@@ -170,8 +170,8 @@ impl CodePattern {
     }
 
     /// `4.7.28`, `4.7.*` or `*.7.1`.
-    pub(crate) fn of_enhanced_code(text: &str) -> Result<CodePattern, String> {
-        CodePattern::of_parts(text.split('.')).ok_or_else(|| {
+    pub(crate) fn parse_enhanced_code(text: &str) -> Result<CodePattern, String> {
+        CodePattern::from_parts(text.split('.')).ok_or_else(|| {
             format!(
                 "`{text}` is no enhanced status code of a failure; write three numbers that begin with 4 or 5, with * for any number, \
                  like 4.7.28 or 4.7.*"
@@ -179,7 +179,7 @@ impl CodePattern {
         })
     }
 
-    fn of_parts<'a>(mut parts: impl Iterator<Item = &'a str>) -> Option<CodePattern> {
+    fn from_parts<'a>(mut parts: impl Iterator<Item = &'a str>) -> Option<CodePattern> {
         let mut numbers: [Option<u16>; 3] = [None; 3];
         for number in &mut numbers {
             *number = match parts.next()? {
@@ -213,7 +213,7 @@ impl CodePattern {
 
 /// A rule's phrase in the form in which it is searched for.
 pub(crate) fn parse_phrase(text: &str) -> Result<String, String> {
-    let phrase = folded(text);
+    let phrase = normalize_text(text);
     if phrase.is_empty() || text.chars().count() > PHRASE_CHARACTERS_MAX {
         return Err(format!(
             "write a phrase of 1 to {PHRASE_CHARACTERS_MAX} characters"

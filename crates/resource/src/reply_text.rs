@@ -17,14 +17,14 @@ pub(crate) struct ReplyText {
 }
 
 impl ReplyText {
-    /// `echoed` lists further names to remove, in the form that [`folded`] returns.
+    /// `echoed` lists further names to remove, in the form that [`normalize_text`] returns.
     pub(crate) fn new(text: &str, echoed: &[String]) -> ReplyText {
         let mut head = &text[..text.floor_char_boundary(SEARCHED_BYTES_MAX)];
         if head.len() < text.len() {
             // The word that was cut may be the beginning of an address.
-            head = head.trim_end_matches(is_of_local_part);
+            head = head.trim_end_matches(is_local_part_char);
         }
-        let mut text = folded(head);
+        let mut text = normalize_text(head);
         for name in echoed {
             text = without_word(&text, name);
         }
@@ -56,7 +56,7 @@ pub(crate) fn forms_of(name: &str) -> Vec<String> {
     let (local, domain) = name.rsplit_once('@').unwrap_or(("", name));
     let unquoted = local.replace(['"', '\\'], "");
     let (user, detail) = unquoted.split_once('+').unwrap_or_default();
-    let forms = [domain, local, &unquoted, user, detail].map(folded);
+    let forms = [domain, local, &unquoted, user, detail].map(normalize_text);
     forms.into_iter().filter(|form| !form.is_empty()).collect()
 }
 
@@ -81,7 +81,7 @@ fn without_addresses(text: &str) -> String {
     let mut parts = text.split('@');
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let rest = part.trim_start_matches(is_of_domain);
+        let rest = part.trim_start_matches(is_domain_char);
         let begin = start_of_local_part(&out, rest.starts_with('>'));
         out.truncate(begin);
         out.push('@');
@@ -112,9 +112,9 @@ fn without_brackets(text: &str) -> String {
 fn word_without_names(word: &str) -> String {
     let mut out = String::with_capacity(word.len());
     let mut rest = word;
-    while let Some(start) = rest.find(is_of_domain) {
+    while let Some(start) = rest.find(is_domain_char) {
         out.push_str(&rest[..start]);
-        let tail = rest[start..].trim_start_matches(is_of_domain);
+        let tail = rest[start..].trim_start_matches(is_domain_char);
         let run = &rest[start..rest.len() - tail.len()];
         let is_host = is_host_name(run);
         let after_port = tail.trim_start_matches(|c: char| c == ':' || c.is_ascii_digit());
@@ -143,23 +143,23 @@ fn start_of_local_part(before: &str, in_brackets: bool) -> usize {
         let mut quotes = inner.rmatch_indices('"').map(|(at, _)| at);
         quotes.find(|&at| !inner[..at].ends_with('\\'))
     });
-    let plain = before.trim_end_matches(is_of_local_part).len();
+    let plain = before.trim_end_matches(is_local_part_char).len();
     [bracket, quote]
         .into_iter()
         .flatten()
         .fold(plain, usize::min)
 }
 
-fn is_of_local_part(c: char) -> bool {
+fn is_local_part_char(c: char) -> bool {
     !c.is_whitespace() && !"<>()[],;:\"@".contains(c)
 }
 
-fn is_of_domain(c: char) -> bool {
+fn is_domain_char(c: char) -> bool {
     c.is_alphanumeric() || "-._".contains(c)
 }
 
 /// In lower case, with one space for each line break or run of spaces.
-pub(crate) fn folded(text: &str) -> String {
+pub(crate) fn normalize_text(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     words.join(" ").to_lowercase()
 }

@@ -9,7 +9,7 @@ use crate::hostname::Hostname;
 
 /// The domains that delivery reports come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReportDomains {
+pub struct DsnSenderDomains {
     /// What the queue node calls itself.
     name: Arc<str>,
     /// Others know that name.
@@ -20,19 +20,19 @@ pub struct ReportDomains {
 
 /// The domain that one report comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReportDomain<'a> {
+pub struct DsnSenderDomain<'a> {
     /// Lower-case A-labels.
     pub domain: &'a str,
     /// It stands in for a name that the relay does not have.
-    pub is_stand_in: bool,
+    pub is_fallback: bool,
 }
 
-impl ReportDomains {
+impl DsnSenderDomains {
     /// Of a queue node with this name.
-    pub fn new(hostname: Hostname<'_>, catalog: &Catalog) -> ReportDomains {
+    pub fn new(hostname: Hostname<'_>, catalog: &Catalog) -> DsnSenderDomains {
         let mut tenants: BTreeMap<Arc<str>, BTreeMap<Arc<str>, bool>> = BTreeMap::new();
         if !hostname.qualified {
-            let declared = catalog.declared.of_one_domain();
+            let declared = catalog.declared.non_wildcard();
             let declared = declared.filter(|one| one.inbound || one.outbound);
             let declared = declared.map(|one| (&one.tenant, &one.domain, false));
             let signed = catalog.dkim.iter().map(|of| (&of.tenant, &of.domain, true));
@@ -44,7 +44,7 @@ impl ReportDomains {
                 }
             }
         }
-        ReportDomains {
+        DsnSenderDomains {
             name: hostname.name.into(),
             qualified: hostname.qualified,
             tenants,
@@ -52,8 +52,8 @@ impl ReportDomains {
     }
 
     /// Of a relay that has this name, whatever is declared.
-    pub fn named(name: &str) -> ReportDomains {
-        ReportDomains {
+    pub fn named(name: &str) -> DsnSenderDomains {
+        DsnSenderDomains {
             name: name.into(),
             qualified: true,
             tenants: BTreeMap::new(),
@@ -64,7 +64,12 @@ impl ReportDomains {
     /// Where there is a choice it is one whose mail is signed, then the nearest: receivers refuse unsigned mail from many domains.
     /// `admitted`: the one for which the message was taken. It counts where a queue node does not know what is declared, as beside
     /// nodes with directories of their own.
-    pub fn of<'a>(&'a self, tenant: &str, near: &[&str], admitted: &'a str) -> ReportDomain<'a> {
+    pub fn choose<'a>(
+        &'a self,
+        tenant: &str,
+        near: &[&str],
+        admitted: &'a str,
+    ) -> DsnSenderDomain<'a> {
         let domains = self.tenants.get(tenant).into_iter().flatten();
         let distance = |domain: &str| near.iter().position(|near| *near == domain);
         let best = domains
@@ -72,9 +77,9 @@ impl ReportDomains {
         let best = best.map(|(domain, _)| &**domain);
         let is_domain = !admitted.is_empty() && !admitted.starts_with('[');
         let stand_in = best.or((!self.qualified && is_domain).then_some(admitted));
-        ReportDomain {
+        DsnSenderDomain {
             domain: stand_in.unwrap_or(&self.name),
-            is_stand_in: stand_in.is_some(),
+            is_fallback: stand_in.is_some(),
         }
     }
 }
@@ -93,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_comes_from_the_relay_or_else_from_a_domain_of_the_tenant() {
+    fn dsn_domain_is_hostname_or_else_tenant_domain() {
         let unsigned = "outbound: {networks: [10.0.0.0/8], dkim: {mode: 'Off'}}";
         let signed = "outbound: {networks: [10.0.0.0/8]}";
         let text = [
@@ -108,9 +113,9 @@ mod tests {
         ];
         let catalog = load_dir(vec![("a.yaml".into(), text.concat())]).unwrap();
         let of = |name, qualified, tenant: &str, near: &[&str]| {
-            let domains = ReportDomains::new(Hostname { name, qualified }, &catalog);
-            let found = domains.of(tenant, near, near[0]);
-            (found.domain.to_owned(), found.is_stand_in)
+            let domains = DsnSenderDomains::new(Hostname { name, qualified }, &catalog);
+            let found = domains.choose(tenant, near, near[0]);
+            (found.domain.to_owned(), found.is_fallback)
         };
         let stands_in = |domain: &str| (domain.to_owned(), true);
         assert_eq!(

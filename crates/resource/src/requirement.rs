@@ -27,7 +27,7 @@ impl Requirement {
     }
 
     /// What nodes need for a document; `None`: every version will do.
-    pub fn of_document(document: &Document) -> Option<Requirement> {
+    pub fn for_document(document: &Document) -> Option<Requirement> {
         let body = &document.body[..];
         match document.key.kind {
             DocumentKind::RelayCluster => {
@@ -42,7 +42,7 @@ impl Requirement {
             }
             DocumentKind::RelayDomain => DomainBody::decode(body).ok()?.requirement,
             DocumentKind::DeliveryPool => {
-                Requirement::of_pool(&serde_json::from_slice::<DeliveryPoolSpec>(body).ok()?)
+                Requirement::for_pool(&serde_json::from_slice::<DeliveryPoolSpec>(body).ok()?)
             }
             DocumentKind::CaBundle => {
                 Some(Requirement::new("caSecretName", NEXT_HOP_SETTINGS_SINCE))
@@ -52,7 +52,7 @@ impl Requirement {
     }
 
     /// What nodes need for a pool; `None`: every version will do.
-    pub fn of_pool(spec: &DeliveryPoolSpec) -> Option<Requirement> {
+    pub fn for_pool(spec: &DeliveryPoolSpec) -> Option<Requirement> {
         let ca = spec.ca_secrets().next().map(|_| "caSecretName");
         let exceptions = spec.mta_sts_exceptions.first().map(|_| "mtaStsExceptions");
         let of_hosts = spec.smart_hosts().find_map(newer_setting);
@@ -62,7 +62,7 @@ impl Requirement {
         ))
     }
 
-    pub(crate) fn of_domain(spec: &RelayDomainSpec) -> Option<Requirement> {
+    pub(crate) fn for_domain(spec: &RelayDomainSpec) -> Option<Requirement> {
         let ca = spec.ca_secrets().next().map(|_| "caSecretName");
         let outbound = spec.outbound.as_ref().and_then(|outbound| {
             let headers = outbound
@@ -91,7 +91,7 @@ fn newer_setting(host: &SmartHostSpec) -> Option<&'static str> {
     }
 }
 
-/// A pool for nodes that do not meet [`Requirement::of_pool`], and would not start with its file.
+/// A pool for nodes that do not meet [`Requirement::for_pool`], and would not start with its file.
 ///
 /// They trust fewer CAs and enforce MTA-STS for more domains than was asked for. Mail that needs a
 /// newer OAuth credential waits there, instead of being sent with the wrong credential or none.

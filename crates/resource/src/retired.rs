@@ -12,14 +12,14 @@ use crate::document::{
 
 /// For so long after a domain was retired a node at the edge that had not heard of it may have accepted mail on its terms, ms; the clocks
 /// of nodes and of who retires may differ by some of it.
-pub const HEARD_MS: u64 = 120_000;
+pub const RETIREMENT_GRACE_MS: u64 = 120_000;
 
 /// Where the names of retired documents are: the name `invalid` is reserved, and no domain can be there.
-const NOBODY: &str = "retired.invalid";
+const PLACEHOLDER_SUFFIX: &str = "retired.invalid";
 
 /// A retired document, and what has to wait in the queue for it to be needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Retired {
+pub struct RetiredDomain {
     /// For all nodes.
     pub document: Document,
     /// Lower-case A-label.
@@ -45,7 +45,7 @@ pub fn retire(
     generation: u64,
     body: &[u8],
     now_ms: u64,
-) -> Result<Retired, String> {
+) -> Result<RetiredDomain, String> {
     let body = DomainBody::decode(body).map_err(|error| format!("{key}: {error}"))?;
     let was_live = body.retired.is_none();
     let retired = body.retired.unwrap_or(RetiredBody {
@@ -76,16 +76,16 @@ pub fn retire(
     let logins = secrets.map(|host| credential(&host.secret));
     let credentials = logins.chain(bundles).collect();
     let body = DomainBody {
-        domain: name_of_nobody(&key),
+        domain: placeholder_name(&key),
         tenant: body.tenant.clone(),
         inbound: None,
         outbound: None,
         retired: Some(retired),
         requirement: None,
     };
-    Ok(Retired {
+    Ok(RetiredDomain {
         tenant: body.tenant.clone(),
-        document: Document::of(key, generation, Audience::All, &body),
+        document: Document::encode(key, generation, Audience::All, &body),
         domain,
         signs,
         credentials,
@@ -95,13 +95,10 @@ pub fn retire(
 }
 
 /// Each has its own: the domain itself may be declared again elsewhere, and of two documents with one domain a node uses one.
-fn name_of_nobody(key: &DocumentKey) -> String {
+fn placeholder_name(key: &DocumentKey) -> String {
     let hash = sha256(key.to_string().as_bytes());
-    let hex: String = hash[..8]
-        .iter()
-        .map(|octet| format!("{octet:02x}"))
-        .collect();
-    format!("{hex}.{NOBODY}")
+    let hex: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{hex}.{PLACEHOLDER_SUFFIX}")
 }
 
 /// The RelayDomain of these that a signing key belongs to: keys are called `<name of the domain>-<selector>`. Of several whose names

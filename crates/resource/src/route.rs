@@ -7,7 +7,7 @@ use sasl::Mechanism;
 
 use crate::catalog::Catalog;
 use crate::kind::OAuthCredential;
-use crate::retired::HEARD_MS;
+use crate::retired::RETIREMENT_GRACE_MS;
 use crate::target::Target;
 use crate::wildcard::{covers, wildcards_of};
 
@@ -99,23 +99,23 @@ pub enum Route {
 
 /// Where mail goes that waits for a domain that is declared no more.
 #[derive(Clone, Debug)]
-pub(crate) struct Former {
+pub(crate) struct RetiredRoute {
     pub targets: Arc<[Target]>,
     /// What came later was not accepted on its terms, ms since 1970.
     pub until_ms: u64,
 }
 
-impl Former {
+impl RetiredRoute {
     /// Of a domain that was retired at this time.
-    pub(crate) fn since(since_ms: u64, targets: Arc<[Target]>) -> Former {
-        let until_ms = since_ms.saturating_add(HEARD_MS);
-        Former { targets, until_ms }
+    pub(crate) fn since(since_ms: u64, targets: Arc<[Target]>) -> RetiredRoute {
+        let until_ms = since_ms.saturating_add(RETIREMENT_GRACE_MS);
+        RetiredRoute { targets, until_ms }
     }
 }
 
 /// The smart hosts of mail that waits and came from a domain that is declared no more.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FormerSender {
+pub(crate) struct RetiredSender {
     pub tenant: Arc<str>,
     /// As it was declared.
     pub domain: Arc<str>,
@@ -123,7 +123,7 @@ pub(crate) struct FormerSender {
 }
 
 /// The hosts that name a destination, else those that name no domain at all; `None`: the list has neither.
-fn serving(hosts: &Arc<[SmartHost]>, destination: &str) -> Option<Arc<[SmartHost]>> {
+fn smart_hosts_for(hosts: &Arc<[SmartHost]>, destination: &str) -> Option<Arc<[SmartHost]>> {
     let is_general = |host: &SmartHost| host.recipient_domains.is_empty();
     let names_it = |host: &SmartHost| {
         let mut domains = host.recipient_domains.iter();
@@ -150,12 +150,12 @@ fn serving(hosts: &Arc<[SmartHost]>, destination: &str) -> Option<Arc<[SmartHost
 impl Catalog {
     /// Where mail to `destination` (lower-case A-label, or an address literal with its brackets) goes, whoever sent it.
     pub fn route(&self, destination: &str) -> Route {
-        self.route_of(destination, u64::MAX)
+        self.route_at(destination, u64::MAX)
     }
 
     /// The same for mail that came at this time, ms since 1970: to a domain that was declared then it goes as was declared then.
     /// By the domain's MX records it would perhaps come straight back.
-    pub fn route_of(&self, destination: &str, arrived_ms: u64) -> Route {
+    pub fn route_at(&self, destination: &str, arrived_ms: u64) -> Route {
         self.route_by(destination, arrived_ms, None)
     }
 
@@ -189,7 +189,7 @@ impl Catalog {
             Some(_) => Route::Mx,
             None => {
                 let mut lists = own.into_iter().chain([&self.smart_hosts]);
-                let found = lists.find_map(|hosts| serving(hosts, destination));
+                let found = lists.find_map(|hosts| smart_hosts_for(hosts, destination));
                 found.map_or(Route::Mx, Route::SmartHosts)
             }
         }
@@ -199,7 +199,7 @@ impl Catalog {
     fn smart_hosts_from(&self, tenant: &str, domain: &str) -> Option<&Arc<[SmartHost]>> {
         let declared = self.declared.sender(domain);
         if let Some(declared) = declared.filter(|declared| *declared.tenant == *tenant) {
-            return self.smart_hosts_of.get(&declared.domain);
+            return self.smart_hosts_by_domain.get(&declared.domain);
         }
         let mut former = self.former_senders.iter();
         let found = former.find(|one| *one.tenant == *tenant && covers(&one.domain, domain));
@@ -208,12 +208,12 @@ impl Catalog {
 
     /// Some mail goes another way because of who sent it: a RelayDomain has smart hosts of its own, or had while some of it came.
     pub fn routes_by_sender(&self) -> bool {
-        !self.smart_hosts_of.is_empty() || !self.former_senders.is_empty()
+        !self.smart_hosts_by_domain.is_empty() || !self.former_senders.is_empty()
     }
 
     /// The tenants of which that is so.
     pub fn tenants_routed_by_sender(&self) -> HashSet<Arc<str>> {
-        let declared = self.smart_hosts_of.keys();
+        let declared = self.smart_hosts_by_domain.keys();
         let declared = declared.filter_map(|domain| self.declared.named(domain));
         let former = self.former_senders.iter().map(|one| one.tenant.clone());
         let tenants = declared.map(|declared| declared.tenant.clone());
@@ -221,9 +221,9 @@ impl Catalog {
     }
 
     /// Tenants for whose mail other smart hosts were declared `before`.
-    pub fn tenants_moved(&self, before: &Catalog) -> HashSet<Arc<str>> {
+    pub fn tenants_with_changed_smart_hosts(&self, before: &Catalog) -> HashSet<Arc<str>> {
         let declared = |catalog: &Catalog| -> Vec<(Arc<str>, Arc<str>)> {
-            let domains = catalog.smart_hosts_of.keys();
+            let domains = catalog.smart_hosts_by_domain.keys();
             let named = domains.filter_map(|domain| {
                 let declared = catalog.declared.named(domain)?;
                 Some((declared.tenant.clone(), domain.clone()))
@@ -239,7 +239,7 @@ impl Catalog {
 
     /// Every credential that a smart host needs, `<namespace>/<secret>`, each once and in order.
     pub fn credentials(&self) -> impl Iterator<Item = &str> {
-        let own = self.smart_hosts_of.values();
+        let own = self.smart_hosts_by_domain.values();
         let former = self.former_senders.iter().map(|one| &one.smart_hosts);
         let all = std::iter::once(&self.smart_hosts).chain(own).chain(former);
         let logins = all.flat_map(|hosts| hosts.iter().filter_map(|host| host.login.as_ref()));
@@ -249,7 +249,7 @@ impl Catalog {
     }
 
     /// What was declared of a domain, or of all around it, and is declared no more.
-    fn former(&self, domain: &str) -> Option<&Former> {
+    fn former(&self, domain: &str) -> Option<&RetiredRoute> {
         if self.retired.is_empty() {
             return None;
         }
@@ -258,7 +258,7 @@ impl Catalog {
     }
 
     /// Keeps the route of a domain that is declared no more. Of several of one name the last one counts.
-    pub(crate) fn keep_route(&mut self, domain: &Arc<str>, former: Former) {
+    pub(crate) fn keep_route(&mut self, domain: &Arc<str>, former: RetiredRoute) {
         let kept = self.retired.entry(domain.clone());
         let kept = kept.or_insert_with(|| former.clone());
         if kept.until_ms < former.until_ms {
@@ -267,11 +267,11 @@ impl Catalog {
     }
 
     /// Keeps the smart hosts of mail from a domain that is declared no more, unless the same tenant declares it again.
-    pub(crate) fn keep_sender(&mut self, former: FormerSender) {
+    pub(crate) fn keep_sender(&mut self, former: RetiredSender) {
         let again = self.declared.named(&former.domain);
         let again = again.is_some_and(|live| live.outbound && live.tenant == former.tenant);
         let known =
-            |one: &FormerSender| (&one.tenant, &one.domain) == (&former.tenant, &former.domain);
+            |one: &RetiredSender| (&one.tenant, &one.domain) == (&former.tenant, &former.domain);
         if !again && !former.smart_hosts.is_empty() && !self.former_senders.iter().any(known) {
             self.former_senders.push(former);
         }
@@ -279,9 +279,9 @@ impl Catalog {
 
     /// Keeps those that what was declared before had.
     pub(crate) fn keep_senders_of(&mut self, before: &Catalog) {
-        for (domain, smart_hosts) in &before.smart_hosts_of {
+        for (domain, smart_hosts) in &before.smart_hosts_by_domain {
             if let Some(declared) = before.declared.named(domain) {
-                self.keep_sender(FormerSender {
+                self.keep_sender(RetiredSender {
                     tenant: declared.tenant.clone(),
                     domain: domain.clone(),
                     smart_hosts: smart_hosts.clone(),

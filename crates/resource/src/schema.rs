@@ -15,7 +15,7 @@ use crate::kind::{
 };
 
 /// Helm leaves an object with this annotation when the release goes: with a CRD all its objects would go too.
-const KEEP: (&str, &str) = ("helm.sh/resource-policy", "keep");
+const HELM_KEEP_ANNOTATION: (&str, &str) = ("helm.sh/resource-policy", "keep");
 
 /// The CustomResourceDefinitions of all kinds, in the order in which they are read.
 pub fn crds() -> Vec<CustomResourceDefinition> {
@@ -46,7 +46,7 @@ fn finish(crd: CustomResourceDefinition) -> CustomResourceDefinition {
         }
     }
     let metadata = value.pointer_mut("/metadata").expect("a CRD has metadata");
-    metadata["annotations"] = serde_json::json!({ KEEP.0: KEEP.1 });
+    metadata["annotations"] = serde_json::json!({ HELM_KEEP_ANNOTATION.0: HELM_KEEP_ANNOTATION.1 });
     serde_json::from_value(value).expect("it is still a CRD")
 }
 

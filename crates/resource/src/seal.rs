@@ -12,50 +12,58 @@ use aws_lc_rs::hmac;
 use bytes::Bytes;
 
 /// Octets of a sealing key.
-pub const SEALING_KEY_OCTETS: usize = 32;
+pub const SEALING_KEY_BYTES: usize = 32;
 /// Octets of a nonce of AES-GCM.
-const NONCE_OCTETS: usize = 12;
+const NONCE_BYTES: usize = 12;
 
 /// What a sealed secret is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bound<'a> {
+pub struct SealContext<'a> {
     cluster_id: &'a [u8; 16],
-    place: Place<'a>,
+    place: SecretId<'a>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place<'a> {
+enum SecretId<'a> {
     /// Domain and selector of a DKIM key.
     Key([&'a str; 2]),
     /// What it is, then namespace and name.
     Credential([&'a str; 3]),
 }
 
-impl<'a> Bound<'a> {
+impl<'a> SealContext<'a> {
     /// Of a DKIM key: the cluster's UUID, the key's domain and its selector.
-    pub fn key(cluster_id: &'a [u8; 16], domain: &'a str, selector: &'a str) -> Bound<'a> {
-        let place = Place::Key([domain, selector]);
-        Bound { cluster_id, place }
+    pub fn key(cluster_id: &'a [u8; 16], domain: &'a str, selector: &'a str) -> SealContext<'a> {
+        let place = SecretId::Key([domain, selector]);
+        SealContext { cluster_id, place }
     }
 
     /// Of what a smart host is logged in to with: the cluster's UUID, namespace and name of the Secret.
-    pub fn credential(cluster_id: &'a [u8; 16], namespace: &'a str, secret: &'a str) -> Bound<'a> {
-        let place = Place::Credential(["credential", namespace, secret]);
-        Bound { cluster_id, place }
+    pub fn credential(
+        cluster_id: &'a [u8; 16],
+        namespace: &'a str,
+        secret: &'a str,
+    ) -> SealContext<'a> {
+        let place = SecretId::Credential(["credential", namespace, secret]);
+        SealContext { cluster_id, place }
     }
 
     /// Of an EventSink's secrets: the cluster's UUID, and the sink's namespace and name.
-    pub(crate) fn sink(cluster_id: &'a [u8; 16], namespace: &'a str, name: &'a str) -> Bound<'a> {
-        let place = Place::Credential(["sink", namespace, name]);
-        Bound { cluster_id, place }
+    pub(crate) fn sink(
+        cluster_id: &'a [u8; 16],
+        namespace: &'a str,
+        name: &'a str,
+    ) -> SealContext<'a> {
+        let place = SecretId::Credential(["sink", namespace, name]);
+        SealContext { cluster_id, place }
     }
 
     /// Its octets: each part behind its length, so that no two bindings have the same.
-    fn octets(&self) -> Vec<u8> {
+    fn to_aad(&self) -> Vec<u8> {
         let mut out = self.cluster_id.to_vec();
         let parts = match &self.place {
-            Place::Key(parts) => &parts[..],
-            Place::Credential(parts) => parts,
+            SecretId::Key(parts) => &parts[..],
+            SecretId::Credential(parts) => parts,
         };
         for part in parts {
             out.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -171,7 +179,7 @@ pub enum OpenError {
     #[error(
         "it is sealed with key `{0}`, which this node does not have; give the node the cluster's sealing keys (--seal)"
     )]
-    OtherKey(String),
+    UnknownKey(String),
     /// The key is another one of that name, or the octets were changed or belong elsewhere.
     #[error(
         "it does not open with sealing key `{0}`: that key is another cluster's, or the document was changed or put elsewhere"
@@ -194,19 +202,19 @@ impl std::fmt::Debug for SealingKey {
 }
 
 /// 32 octets out of HKDF.
-struct Octets32;
+struct HkdfLen32;
 
-impl KeyType for Octets32 {
+impl KeyType for HkdfLen32 {
     fn len(&self) -> usize {
         32
     }
 }
 
-fn derive(secret: &[u8; SEALING_KEY_OCTETS], purpose: &[u8]) -> [u8; 32] {
+fn derive(secret: &[u8; SEALING_KEY_BYTES], purpose: &[u8]) -> [u8; 32] {
     let pseudorandom = Salt::new(HKDF_SHA256, b"postroad seal v1").extract(secret);
     let mut out = [0; 32];
     pseudorandom
-        .expand(&[purpose], Octets32)
+        .expand(&[purpose], HkdfLen32)
         .and_then(|okm| okm.fill(&mut out))
         .expect("HKDF gives 32 octets of any key");
     out
@@ -214,7 +222,7 @@ fn derive(secret: &[u8; SEALING_KEY_OCTETS], purpose: &[u8]) -> [u8; 32] {
 
 impl SealingKey {
     /// Of its name and 32 random octets.
-    pub fn new(id: impl Into<String>, secret: &[u8; SEALING_KEY_OCTETS]) -> SealingKey {
+    pub fn new(id: impl Into<String>, secret: &[u8; SEALING_KEY_BYTES]) -> SealingKey {
         SealingKey {
             id: id.into(),
             cipher: derive(secret, b"cipher"),
@@ -229,13 +237,13 @@ impl SealingKey {
 
     /// A salt for what is kept of an account's passwords. It is always the same for an account, so that an unchanged password gives an
     /// unchanged document, whoever compiles, and that two passwords of one account can be checked at once.
-    pub fn salt(&self, namespace: &str, account: &str) -> [u8; sasl::SALT_OCTETS] {
+    pub fn salt(&self, namespace: &str, account: &str) -> [u8; sasl::SALT_BYTES] {
         let tag = hmac::sign(
             &self.nonce,
             format!("salt\0{namespace}\0{account}").as_bytes(),
         );
-        let mut salt = [0; sasl::SALT_OCTETS];
-        salt.copy_from_slice(&tag.as_ref()[..sasl::SALT_OCTETS]);
+        let mut salt = [0; sasl::SALT_BYTES];
+        salt.copy_from_slice(&tag.as_ref()[..sasl::SALT_BYTES]);
         salt
     }
 
@@ -245,35 +253,35 @@ impl SealingKey {
     }
 
     /// Seals a secret.
-    pub fn seal(&self, bound: Bound<'_>, secret: &[u8]) -> Sealed {
-        let aad = bound.octets();
+    pub fn seal(&self, bound: SealContext<'_>, secret: &[u8]) -> Sealed {
+        let aad = bound.to_aad();
         let mut mac = hmac::Context::with_key(&self.nonce);
         mac.update(&aad);
         mac.update(secret);
         let tag = mac.sign();
-        let mut nonce = [0; NONCE_OCTETS];
-        nonce.copy_from_slice(&tag.as_ref()[..NONCE_OCTETS]);
-        let mut octets = secret.to_vec();
+        let mut nonce = [0; NONCE_BYTES];
+        nonce.copy_from_slice(&tag.as_ref()[..NONCE_BYTES]);
+        let mut buffer = secret.to_vec();
         self.aead()
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::from(aad),
-                &mut octets,
+                &mut buffer,
             )
             .expect("a secret is shorter than 64 GiB");
         Sealed {
             key_id: self.id.clone(),
             nonce: Bytes::copy_from_slice(&nonce),
-            sealed: octets.into(),
+            sealed: buffer.into(),
         }
     }
 
-    fn open(&self, bound: Bound<'_>, sealed: &Sealed) -> Option<Vec<u8>> {
+    fn open(&self, bound: SealContext<'_>, sealed: &Sealed) -> Option<Vec<u8>> {
         let nonce = Nonce::try_assume_unique_for_key(&sealed.nonce).ok()?;
-        let mut octets = sealed.sealed.to_vec();
+        let mut buffer = sealed.sealed.to_vec();
         let plain = self
             .aead()
-            .open_in_place(nonce, Aad::from(bound.octets()), &mut octets)
+            .open_in_place(nonce, Aad::from(bound.to_aad()), &mut buffer)
             .ok()?;
         Some(plain.to_vec())
     }
@@ -302,9 +310,9 @@ impl SealingKeys {
     ///
     /// # Errors
     /// [`OpenError`]: the key is not here, or it is not the one, or the binding is another.
-    pub fn open(&self, bound: Bound<'_>, sealed: &Sealed) -> Result<Vec<u8>, OpenError> {
+    pub fn open(&self, bound: SealContext<'_>, sealed: &Sealed) -> Result<Vec<u8>, OpenError> {
         let key = self.keys.iter().find(|key| key.id == sealed.key_id);
-        let key = key.ok_or_else(|| OpenError::OtherKey(sealed.key_id.clone()))?;
+        let key = key.ok_or_else(|| OpenError::UnknownKey(sealed.key_id.clone()))?;
         key.open(bound, sealed)
             .ok_or_else(|| OpenError::Refused(sealed.key_id.clone()))
     }
@@ -317,19 +325,19 @@ mod tests {
 
     const CLUSTER: [u8; 16] = [7; 16];
 
-    fn bound<'a>(domain: &'a str, selector: &'a str) -> Bound<'a> {
-        Bound::key(&CLUSTER, domain, selector)
+    fn bound<'a>(domain: &'a str, selector: &'a str) -> SealContext<'a> {
+        SealContext::key(&CLUSTER, domain, selector)
     }
 
     #[test]
-    fn a_credential_opens_only_as_the_one_that_it_is() {
+    fn credential_opens_only_in_its_own_context() {
         let key = SealingKey::new("1", &[1; 32]);
-        let sealed = key.seal(Bound::credential(&CLUSTER, "a", "smtp"), b"secret");
+        let sealed = key.seal(SealContext::credential(&CLUSTER, "a", "smtp"), b"secret");
         for (bound, opens) in [
-            (Bound::credential(&CLUSTER, "a", "smtp"), true),
-            (Bound::credential(&CLUSTER, "b", "smtp"), false),
-            (Bound::credential(&CLUSTER, "as", "mtp"), false),
-            (Bound::credential(&[8; 16], "a", "smtp"), false),
+            (SealContext::credential(&CLUSTER, "a", "smtp"), true),
+            (SealContext::credential(&CLUSTER, "b", "smtp"), false),
+            (SealContext::credential(&CLUSTER, "as", "mtp"), false),
+            (SealContext::credential(&[8; 16], "a", "smtp"), false),
             (bound("a", "smtp"), false),
             (bound("credential", "a"), false),
         ] {
@@ -338,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_stands_in_no_log() {
+    fn debug_output_hides_secrets() {
         let secret = SecretBody {
             username: "ann".into(),
             password: "hunter2".into(),
@@ -355,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_salt_is_an_accounts_own_and_stays() {
+    fn salt_is_stable_and_unique_per_account() {
         let key = SealingKey::new("1", &[1; 32]);
         assert_eq!(key.salt("a", "shop"), key.salt("a", "shop"));
         assert_ne!(key.salt("a", "shop"), key.salt("b", "shop"));
@@ -394,7 +402,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_same_key_seals_to_the_same_octets_and_opens_nowhere_else(
+        fn sealing_is_deterministic_and_bound_to_context(
             secret: [u8; 32], other: [u8; 32], content: Vec<u8>, domain in "[a-z]{1,9}", selector in "[a-z]{1,9}",
             wrong in "[A-Z]{1,9}", bit in 0usize..128,
         ) {
@@ -408,7 +416,7 @@ mod tests {
             let refused = Err(OpenError::Refused("1".into()));
             prop_assert_eq!(&keys.open(bound(&wrong, &selector), &sealed), &refused);
             prop_assert_eq!(&keys.open(bound(&domain, &wrong), &sealed), &refused);
-            let elsewhere = Bound::key(&[8; 16], &domain, &selector);
+            let elsewhere = SealContext::key(&[8; 16], &domain, &selector);
             prop_assert_eq!(&keys.open(elsewhere, &sealed), &refused);
             let mut changed = sealed.sealed.to_vec();
             changed[bit / 8 % sealed.sealed.len()] ^= 1 << (bit % 8);
@@ -419,7 +427,7 @@ mod tests {
                 prop_assert_eq!(&strangers.open(bound(&domain, &selector), &sealed), &refused);
             }
             let nobody = SealingKeys::default();
-            prop_assert_eq!(nobody.open(bound(&domain, &selector), &sealed), Err(OpenError::OtherKey("1".into())));
+            prop_assert_eq!(nobody.open(bound(&domain, &selector), &sealed), Err(OpenError::UnknownKey("1".into())));
 
             let mut more = content.clone();
             more.push(0);

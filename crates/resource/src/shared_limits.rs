@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::document::SharedLimitsBody;
-use crate::encode::Check;
+use crate::encode::Validator;
 use crate::kind::SharedLimitsSpec;
 use crate::validate::bounded;
 
@@ -31,7 +31,7 @@ impl SharedLimits {
     }
 
     /// These limits, with each one replaced that is written, also by 0.
-    pub(crate) fn with(self, written: Option<SharedLimitsBody>) -> SharedLimits {
+    pub(crate) fn with_overrides(self, written: Option<SharedLimitsBody>) -> SharedLimits {
         let written = written.unwrap_or_default();
         SharedLimits {
             connections: written.connections.unwrap_or(self.connections),
@@ -73,8 +73,8 @@ pub(crate) fn written(spec: &SharedLimitsSpec) -> Option<SharedLimitsBody> {
 }
 
 /// The same, with their faults noted.
-pub(crate) fn checked(
-    check: &mut Check,
+pub(crate) fn validate(
+    check: &mut Validator,
     field: &str,
     spec: &SharedLimitsSpec,
 ) -> Option<SharedLimitsBody> {

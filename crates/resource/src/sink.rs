@@ -8,17 +8,17 @@ use prost::Message;
 
 use crate::catalog::Catalog;
 use crate::document::{Audience, CredentialBody, Document, DocumentKey, DocumentKind, SinkBody};
-use crate::seal::{Bound, Sealed, SealingKey, SealingKeys};
-use crate::text::text_of;
+use crate::seal::{SealContext, Sealed, SealingKey, SealingKeys};
+use crate::text::decode_text;
 
 /// Marks a secret whose remainder is base64.
 const PREFIX: &str = "whsec_";
 /// Octets of a signing key at least, as Standard Webhooks asks.
-const KEY_OCTETS_MIN: usize = 24;
+const KEY_BYTES_MIN: usize = 24;
 /// Octets of a signing key at most. Anything longer is the wrong file.
-const KEY_OCTETS_MAX: usize = 256;
+const KEY_BYTES_MAX: usize = 256;
 /// Octets of a sink's CA certificates in DER. They must fit into a document.
-const CA_OCTETS_MAX: usize = 24 << 10;
+const CA_BYTES_MAX: usize = 24 << 10;
 
 /// An EventSink.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,8 +99,8 @@ impl SinkSecrets {
     /// What is wrong, as the words that follow the Secret's name. They quote nothing of it.
     pub fn read([current, next, ca]: [Option<&[u8]>; 3]) -> Result<SinkSecrets, String> {
         let current = current.ok_or("has no `current`; put the signing secret there")?;
-        let key = |name: &str, octets: &[u8]| {
-            signing_key(octets).map_err(|why| format!("has a `{name}` that {why}"))
+        let key = |name: &str, bytes: &[u8]| {
+            signing_key(bytes).map_err(|reason| format!("has a `{name}` that {reason}"))
         };
         let mut secrets = SinkSecrets {
             keys: vec![key("current", current)?],
@@ -115,9 +115,9 @@ impl SinkSecrets {
                 keys::certificates(ca).map_err(|fault| format!("has a `ca.crt` that {fault}"))?;
             secrets.ca = all.into_iter().map(|one| one.der).collect();
         }
-        if secrets.ca.iter().map(Vec::len).sum::<usize>() > CA_OCTETS_MAX {
+        if secrets.ca.iter().map(Vec::len).sum::<usize>() > CA_BYTES_MAX {
             return Err(format!(
-                "has a `ca.crt` of more than {CA_OCTETS_MAX} octets; keep only the receiver's CA in it"
+                "has a `ca.crt` of more than {CA_BYTES_MAX} octets; keep only the receiver's CA in it"
             ));
         }
         Ok(secrets)
@@ -131,7 +131,7 @@ impl SinkSecrets {
     /// The document that only delivery nodes get and can open.
     pub fn seal(&self, with: &SealingKey, cluster_id: &[u8; 16], key: DocumentKey) -> Document {
         let sealed = with.seal(
-            Bound::sink(cluster_id, &key.namespace, &key.name),
+            SealContext::sink(cluster_id, &key.namespace, &key.name),
             &self.encode_to_vec(),
         );
         let body = CredentialBody {
@@ -139,7 +139,7 @@ impl SinkSecrets {
             nonce: sealed.nonce,
             sealed: sealed.sealed,
         };
-        Document::of(key, 0, Audience::Delivery, &body)
+        Document::encode(key, 0, Audience::Delivery, &body)
     }
 
     /// Opens what [`SinkSecrets::seal`] made.
@@ -152,29 +152,32 @@ impl SinkSecrets {
         key: &DocumentKey,
         sealed: &Sealed,
     ) -> Result<SinkSecrets, String> {
-        let opened = with.open(Bound::sink(cluster_id, &key.namespace, &key.name), sealed);
+        let opened = with.open(
+            SealContext::sink(cluster_id, &key.namespace, &key.name),
+            sealed,
+        );
         crate::decode::read(&opened.map_err(|error| error.to_string())?)
     }
 }
 
-fn signing_key(octets: &[u8]) -> Result<Vec<u8>, String> {
+fn signing_key(bytes: &[u8]) -> Result<Vec<u8>, String> {
     const REMEDY: &str = "write whsec_ followed by the output of `openssl rand -base64 32`";
-    let text = text_of(octets).map_err(|_| format!("is not text; {REMEDY}"))?;
+    let text = decode_text(bytes).map_err(|_| format!("is not text; {REMEDY}"))?;
     let text = text.trim();
     let key = match text.strip_prefix(PREFIX) {
         Some(encoded) => keys::base64::decode(encoded),
         None => text
             .bytes()
-            .all(|octet| matches!(octet, b' '..=b'~'))
+            .all(|byte| matches!(byte, b' '..=b'~'))
             .then(|| text.as_bytes().to_vec()),
     };
     let key = key.ok_or_else(|| {
         format!("is neither {PREFIX} with base64 nor one line of plain ASCII; {REMEDY}")
     })?;
     match key.len() {
-        KEY_OCTETS_MIN..=KEY_OCTETS_MAX => Ok(key),
+        KEY_BYTES_MIN..=KEY_BYTES_MAX => Ok(key),
         length => Err(format!(
-            "is a key of {length} octets, not {KEY_OCTETS_MIN} to {KEY_OCTETS_MAX}; {REMEDY}"
+            "is a key of {length} octets, not {KEY_BYTES_MIN} to {KEY_BYTES_MAX}; {REMEDY}"
         )),
     }
 }

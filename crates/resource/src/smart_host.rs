@@ -7,16 +7,16 @@ use sasl::Mechanism;
 use crate::document::{
     Audience, CredentialBody, Document, DocumentKey, DocumentKind, OAuthBody, SmartHostBody,
 };
-use crate::encode::{Check, Named};
+use crate::encode::{ResourceId, Validator};
 use crate::kind::{
     AuthMechanism, OAuthCredential, OAuthSpec, SmartHostAuth, SmartHostSpec, SmartHostTls,
 };
-use crate::provider::Provider;
+use crate::provider::ProviderPreset;
 use crate::route::{OAuthClient, SmartHost, SmartHostLimits, SmartHostLogin};
 use crate::seal::Sealed;
 use crate::shared_limits::PER_SECOND_MAX;
 use crate::target::{
-    Target, TlsPolicy, parse_ca, parse_next_hop, qualified_name, target_body, target_of,
+    Target, TlsPolicy, decode_target, parse_ca, parse_next_hop, qualified_name, target_body,
 };
 use crate::validate::{bounded, parse_address, parse_secret_name};
 use crate::wildcard::parse_declared;
@@ -28,17 +28,17 @@ const RECIPIENT_DOMAINS_MAX: usize = 64;
 /// Open connections of all delivery nodes to one smart host: as many as one node may have in all.
 const CONNECTIONS_MAX: u32 = 10_000;
 /// Octets of a name to log in with: an address at most.
-const USERNAME_OCTETS_MAX: usize = 254;
+const USERNAME_BYTES_MAX: usize = 254;
 /// Octets of a token endpoint's URL, as browsers and proxies take them.
-const URL_OCTETS_MAX: usize = 2048;
+const URL_BYTES_MAX: usize = 2048;
 /// Octets of an application's id.
-const CLIENT_ID_OCTETS_MAX: usize = 256;
+const CLIENT_ID_BYTES_MAX: usize = 256;
 /// Octets of what a token is asked for.
-const SCOPE_OCTETS_MAX: usize = 1024;
+const SCOPE_BYTES_MAX: usize = 1024;
 
 /// The smart hosts of a list, when all are good; else their faults are noted.
 pub(crate) fn parse_all(
-    check: &mut Check,
+    check: &mut Validator,
     field: &str,
     namespace: &str,
     all: &[SmartHostSpec],
@@ -55,7 +55,7 @@ pub(crate) fn parse_all(
 
 /// A smart host, or its faults noted.
 pub(crate) fn parse(
-    check: &mut Check,
+    check: &mut Validator,
     field: &str,
     namespace: &str,
     spec: &SmartHostSpec,
@@ -95,7 +95,10 @@ pub(crate) fn parse(
         &spec.recipient_domains,
         |text| parse_declared(text).map(Arc::<str>::from),
     );
-    let known = spec.provider.map(Provider::of).unwrap_or_default();
+    let known = spec
+        .provider
+        .map(ProviderPreset::for_provider)
+        .unwrap_or_default();
     let own = &spec.limits;
     let connections = bounded(own.connections.unwrap_or_default(), 0, CONNECTIONS_MAX);
     check.value(&format!("{field}.limits.connections"), connections);
@@ -103,7 +106,7 @@ pub(crate) fn parse(
     let per_second = bounded(per_second, 0, PER_SECOND_MAX);
     check.value(&format!("{field}.limits.messagesPerSecond"), per_second);
     // What is written counts, also "any number".
-    let limit = |own: Option<u32>, known: Option<u32>| own.map_or(known, some);
+    let limit = |own: Option<u32>, known: Option<u32>| own.map_or(known, nonzero);
     let target = Target {
         host: host?,
         port: spec.port,
@@ -117,9 +120,9 @@ pub(crate) fn parse(
         sender: sender?,
         limits: SmartHostLimits {
             connections: limit(own.connections, known.connections),
-            messages_per_second: own.messages_per_second.and_then(some),
+            messages_per_second: own.messages_per_second.and_then(nonzero),
             messages_per_minute: limit(own.messages_per_minute, known.messages_per_minute),
-            messages_per_hour: own.messages_per_hour.and_then(some),
+            messages_per_hour: own.messages_per_hour.and_then(nonzero),
             recipients_per_day: limit(own.recipients_per_day, known.recipients_per_day),
             recipients_per_message: limit(own.recipients_per_message, known.recipients_per_message),
         },
@@ -131,12 +134,12 @@ pub(crate) fn parse(
 }
 
 /// `None`: no limit.
-fn some(limit: u32) -> Option<u32> {
+fn nonzero(limit: u32) -> Option<u32> {
     (limit > 0).then_some(limit)
 }
 
 fn parse_auth(
-    check: &mut Check,
+    check: &mut Validator,
     field: &str,
     namespace: &str,
     auth: &SmartHostAuth,
@@ -167,7 +170,7 @@ fn parse_auth(
     };
     let secret = check.value(&format!("{field}.{written}"), secret);
     let username = auth.username.as_deref();
-    let username = username.map(|name| parse_word("a name", name, 1, USERNAME_OCTETS_MAX));
+    let username = username.map(|name| parse_word("a name", name, 1, USERNAME_BYTES_MAX));
     let username = check.value(&format!("{field}.username"), username.transpose());
     let mechanism = parse_mechanism(check, &format!("{field}.mechanism"), auth);
     let oauth = match &auth.oauth {
@@ -184,7 +187,7 @@ fn parse_auth(
 }
 
 /// The mechanism that is written. It is a fault if it cannot carry the login's credential.
-fn parse_mechanism(check: &mut Check, field: &str, auth: &SmartHostAuth) -> Option<Mechanism> {
+fn parse_mechanism(check: &mut Validator, field: &str, auth: &SmartHostAuth) -> Option<Mechanism> {
     let (mechanism, sends_token) = match auth.mechanism? {
         AuthMechanism::Plain => (Mechanism::Plain, false),
         AuthMechanism::Login => (Mechanism::Login, false),
@@ -205,15 +208,15 @@ fn parse_mechanism(check: &mut Check, field: &str, auth: &SmartHostAuth) -> Opti
     Some(mechanism)
 }
 
-fn parse_oauth(check: &mut Check, field: &str, oauth: &OAuthSpec) -> Option<OAuthClient> {
-    let id = parse_word("an id", &oauth.client_id, 1, CLIENT_ID_OCTETS_MAX);
+fn parse_oauth(check: &mut Validator, field: &str, oauth: &OAuthSpec) -> Option<OAuthClient> {
+    let id = parse_word("an id", &oauth.client_id, 1, CLIENT_ID_BYTES_MAX);
     let url = check.value(&format!("{field}.tokenURL"), parse_url(&oauth.token_url));
     let id = check.value(&format!("{field}.clientId"), id);
     // A scope is a list of words with blanks between.
-    let scope = match oauth.scope.len() > SCOPE_OCTETS_MAX || oauth.scope.contains(char::is_control)
+    let scope = match oauth.scope.len() > SCOPE_BYTES_MAX || oauth.scope.contains(char::is_control)
     {
         true => Err(format!(
-            "write at most {SCOPE_OCTETS_MAX} characters in one line"
+            "write at most {SCOPE_BYTES_MAX} characters in one line"
         )),
         false => Ok(oauth.scope.trim().into()),
     };
@@ -254,7 +257,7 @@ fn parse_url(text: &str) -> Result<Arc<str>, String> {
         return Err("no name or password stands in the URL: the Secret has them".into());
     }
     let is_bad = |c: char| c.is_whitespace() || c.is_control() || c == '#' || c == '\\';
-    match host.is_empty() || text.len() > URL_OCTETS_MAX || text.contains(is_bad) {
+    match host.is_empty() || text.len() > URL_BYTES_MAX || text.contains(is_bad) {
         true => Err(format!(
             "this is no URL of a token endpoint; write one like {EXAMPLE}"
         )),
@@ -263,14 +266,14 @@ fn parse_url(text: &str) -> Result<Arc<str>, String> {
 }
 
 /// What a smart host is logged in to with, as a document: `name` is the Secret's. Only delivery nodes get it, and only they can open it.
-pub fn credential(of: Named<'_>, sealed: Sealed) -> Document {
+pub fn credential(of: ResourceId<'_>, sealed: Sealed) -> Document {
     let body = CredentialBody {
         seal: sealed.key_id,
         nonce: sealed.nonce,
         sealed: sealed.sealed,
     };
     let name = DocumentKey::new(DocumentKind::Credential, of.namespace, of.name);
-    Document::of(name, of.generation, Audience::Delivery, &body)
+    Document::encode(name, of.generation, Audience::Delivery, &body)
 }
 
 /// A smart host for nodes. Its credential is one of the document's own namespace.
@@ -319,7 +322,7 @@ pub(crate) fn body(host: &SmartHost) -> SmartHostBody {
 ///
 /// # Errors
 /// It cannot be used, and why.
-pub(crate) fn of_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost, String> {
+pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost, String> {
     let target = body.target.unwrap_or_default();
     let oauth = body.oauth.map(decode_oauth).transpose();
     let oauth = oauth.map_err(|error| error.to_string())?;
@@ -335,16 +338,16 @@ pub(crate) fn of_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost,
         by_certificate: body.by_certificate,
     });
     Ok(SmartHost {
-        target: target_of(&target, namespace)?,
+        target: decode_target(&target, namespace)?,
         login,
         sender: (!body.sender.is_empty()).then(|| body.sender.into()),
         limits: SmartHostLimits {
-            connections: some(body.connections),
-            messages_per_second: some(body.messages_per_second),
-            messages_per_minute: some(body.messages_per_minute),
-            messages_per_hour: some(body.messages_per_hour),
-            recipients_per_day: some(body.recipients_per_day),
-            recipients_per_message: some(body.recipients_per_message),
+            connections: nonzero(body.connections),
+            messages_per_second: nonzero(body.messages_per_second),
+            messages_per_minute: nonzero(body.messages_per_minute),
+            messages_per_hour: nonzero(body.messages_per_hour),
+            recipients_per_day: nonzero(body.recipients_per_day),
+            recipients_per_message: nonzero(body.recipients_per_message),
         },
         recipient_domains: body.recipient_domains.into_iter().map(Arc::from).collect(),
         rewrites: body.rewrites.into_iter().map(Arc::from).collect(),

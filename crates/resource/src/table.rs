@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::account::{Account, folded};
-use crate::addresses::Addresses;
+use crate::account::{Account, normalize_username};
+use crate::addresses::AddressPattern;
 use crate::applied_pool::AppliedPool;
 use crate::ca_bundle::CaBundle;
-use crate::catalog::{AllowedSender, Catalog, Dkim, Principal};
+use crate::catalog::{AllowedSender, Catalog, DkimSettings, Principal};
 pub use crate::decode::Key;
 use crate::decode::{self, Cluster, Domain, Login, read};
 use crate::document::{CaBundleBody, DocumentKey, DocumentKind, DomainBody};
 use crate::kind::DEFAULT_CLASS;
-use crate::route::{Former, FormerSender};
+use crate::route::{RetiredRoute, RetiredSender};
 use crate::seal::Sealed;
 use crate::sink::Sink;
 use crate::target::qualified_name;
 use crate::token_issuer::{self, TokenIssuer};
-use crate::wildcard::{Declarations, Declared, EVERY_DOMAIN};
+use crate::wildcard::{Declarations, DomainDeclaration, EVERY_DOMAIN};
 
 /// The documents that a node has, each already understood. One that it cannot use is refused, and the former one stays.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +41,7 @@ pub struct Documents {
 
 /// What documents said before a change that names something of which there is one.
 #[derive(Default)]
-struct Changed {
+struct PreviousVersions {
     domains: BTreeMap<DocumentKey, Option<Domain>>,
     accounts: BTreeMap<DocumentKey, Option<Login>>,
 }
@@ -49,7 +49,7 @@ struct Changed {
 impl Documents {
     /// Takes what changed: documents that come in the place of the former ones of their keys, and keys that go. Gives those
     /// that cannot be used, with why; of these the former ones stay.
-    pub fn take(
+    pub fn apply_changes(
         &mut self,
         upserts: impl IntoIterator<Item = (DocumentKey, Bytes)>,
         deletes: impl IntoIterator<Item = DocumentKey>,
@@ -58,17 +58,17 @@ impl Documents {
             self.remove(&key);
         }
         let mut rejected = Vec::new();
-        let mut changed = Changed::default();
+        let mut changed = PreviousVersions::default();
         for (key, body) in upserts {
             if let Err(text) = self.upsert(&key, &body, &mut changed) {
                 rejected.push((key, text));
             }
         }
-        let domains = refuse_doubles(&mut self.domains, changed.domains, |domain| {
+        let domains = reject_duplicates(&mut self.domains, changed.domains, |domain| {
             domain.domain.to_string()
         });
-        let accounts = refuse_doubles(&mut self.accounts, changed.accounts, |login| {
-            folded(&login.username)
+        let accounts = reject_duplicates(&mut self.accounts, changed.accounts, |login| {
+            normalize_username(&login.username)
         });
         rejected.extend(domains.into_iter().chain(accounts));
         rejected
@@ -78,7 +78,7 @@ impl Documents {
         &mut self,
         key: &DocumentKey,
         body: &[u8],
-        changed: &mut Changed,
+        changed: &mut PreviousVersions,
     ) -> Result<(), String> {
         match key.kind {
             DocumentKind::RelayCluster => {
@@ -118,7 +118,7 @@ impl Documents {
                 self.ca_bundles.insert(key.clone(), bundle);
             }
             DocumentKind::TokenIssuer => {
-                let issuer = token_issuer::of_body(read(body)?)?;
+                let issuer = token_issuer::from_body(read(body)?)?;
                 self.issuers.insert(key.clone(), issuer);
             }
             DocumentKind::SubmissionAccount => {
@@ -165,7 +165,7 @@ impl Documents {
     }
 
     /// The keys of all documents.
-    pub fn known(&self) -> impl Iterator<Item = &DocumentKey> {
+    pub fn document_keys(&self) -> impl Iterator<Item = &DocumentKey> {
         self.clusters
             .keys()
             .chain(self.domains.keys())
@@ -185,7 +185,7 @@ impl Documents {
         self.keys.iter()
     }
 
-    /// What smart hosts are logged in to with, still sealed ([`crate::seal::Bound::credential`]).
+    /// What smart hosts are logged in to with, still sealed ([`crate::seal::SealContext::credential`]).
     pub fn credentials(&self) -> impl Iterator<Item = (&DocumentKey, &Sealed)> {
         self.credentials.iter()
     }
@@ -208,7 +208,9 @@ impl Documents {
             sinks: self.sinks.values().cloned().collect(),
             ..Catalog::default()
         };
-        self.pools.values().for_each(|pool| pool.fill(&mut catalog));
+        self.pools
+            .values()
+            .for_each(|pool| pool.apply_to(&mut catalog));
         for (key, (bundle, of_pool)) in &self.ca_bundles {
             let name = qualified_name(&key.namespace, &key.name);
             catalog.pool_cas.extend(of_pool.then(|| name.clone()));
@@ -233,7 +235,7 @@ impl Documents {
         catalog.token_issuer = self.issuers.values().next().cloned();
         let mut declared = Declarations::default();
         for domain in self.domains.values() {
-            declared.add(Declared {
+            declared.add(DomainDeclaration {
                 domain: domain.domain.clone(),
                 tenant: domain.tenant.clone(),
                 inbound: domain.inbound.is_some(),
@@ -247,13 +249,15 @@ impl Documents {
             let Some(outbound) = &domain.outbound else {
                 continue;
             };
-            catalog.dkim.extend(outbound.sign.map(|defer_without| Dkim {
-                tenant: outbound.tenant.clone(),
-                domain: domain.domain.clone(),
-                keys: Vec::new(),
-                defer_without,
-                sign_headers: outbound.sign_headers.clone(),
-            }));
+            catalog
+                .dkim
+                .extend(outbound.sign.map(|defer_without| DkimSettings {
+                    tenant: outbound.tenant.clone(),
+                    domain: domain.domain.clone(),
+                    keys: Vec::new(),
+                    defer_without_key: defer_without,
+                    sign_headers: outbound.sign_headers.clone(),
+                }));
             let allowed_senders = outbound.networks.iter().map(|network| AllowedSender {
                 network: *network,
                 principal: Principal {
@@ -268,7 +272,9 @@ impl Documents {
             catalog.allowed_senders.extend(allowed_senders);
             if !outbound.smart_hosts.is_empty() {
                 let hosts = outbound.smart_hosts.clone();
-                catalog.smart_hosts_of.insert(domain.domain.clone(), hosts);
+                catalog
+                    .smart_hosts_by_domain
+                    .insert(domain.domain.clone(), hosts);
             }
         }
         catalog.declared = Arc::new(declared);
@@ -281,9 +287,9 @@ impl Documents {
         }
         self.add_accounts(&mut catalog);
         for (former, since_ms) in self.retired.values() {
-            self.keep(&mut catalog, former, *since_ms);
+            self.add_retired_domain(&mut catalog, former, *since_ms);
         }
-        order(&mut catalog);
+        index_allowed_senders(&mut catalog);
         catalog
     }
 
@@ -298,7 +304,7 @@ impl Documents {
         let classes: HashMap<Arc<str>, Arc<str>> =
             self.domains.values().filter_map(outbound).collect();
         for (key, login) in &self.accounts {
-            let class_of = |sender: &Addresses| {
+            let class_of = |sender: &AddressPattern| {
                 let declared = catalog.declared.outbound(sender.domain())?;
                 classes.get(declared).cloned()
             };
@@ -323,17 +329,17 @@ impl Documents {
     }
 
     /// Keeps what waiting mail needs of a domain that is declared no more.
-    fn keep(&self, catalog: &mut Catalog, former: &Domain, since_ms: u64) {
+    fn add_retired_domain(&self, catalog: &mut Catalog, former: &Domain, since_ms: u64) {
         let name = &former.domain;
         catalog.removed.add(name, &former.tenant, since_ms);
         if let Some(inbound) = &former.inbound {
             let targets = inbound.targets.clone();
-            catalog.keep_route(name, Former::since(since_ms, targets));
+            catalog.keep_route(name, RetiredRoute::since(since_ms, targets));
         }
         let Some(outbound) = &former.outbound else {
             return;
         };
-        catalog.keep_sender(FormerSender {
+        catalog.keep_sender(RetiredSender {
             tenant: outbound.tenant.clone(),
             domain: name.clone(),
             smart_hosts: outbound.smart_hosts.clone(),
@@ -346,11 +352,11 @@ impl Documents {
         if let Some(defer_without) = outbound.sign
             && !self.domains.values().any(again)
         {
-            catalog.keep_signing(Dkim {
+            catalog.keep_signing(DkimSettings {
                 tenant: outbound.tenant.clone(),
                 domain: name.clone(),
                 keys: Vec::new(),
-                defer_without,
+                defer_without_key: defer_without,
                 sign_headers: outbound.sign_headers.clone(),
             });
         }
@@ -359,7 +365,7 @@ impl Documents {
 
 /// Of two documents of one name the changed one is refused, and what it said before stays. A name may have gone from one to another with
 /// the same change, so this comes at its end.
-fn refuse_doubles<V>(
+fn reject_duplicates<V>(
     all: &mut BTreeMap<DocumentKey, V>,
     changed: BTreeMap<DocumentKey, Option<V>>,
     name_of: impl Fn(&V) -> String,
@@ -387,7 +393,7 @@ fn refuse_doubles<V>(
     rejected
 }
 
-fn order(catalog: &mut Catalog) {
+fn index_allowed_senders(catalog: &mut Catalog) {
     catalog.allowed_senders.sort_by(|a, b| {
         let specific = b.network.prefix_len().cmp(&a.network.prefix_len());
         // Who may send as anybody comes last: a client's own domains say more of it.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::address_scope::check_next_hop;
 use crate::document::TargetBody;
-use crate::encode::Check;
+use crate::encode::Validator;
 use crate::validate::{parse_host, parse_secret_name};
 
 /// A host name (lower-case A-label) or an address.
@@ -84,7 +84,7 @@ pub(crate) fn qualified_name(namespace: &str, secret: &str) -> Arc<str> {
 
 /// The bundle that the `caSecretName` of the server at `field` names.
 pub(crate) fn parse_ca(
-    check: &mut Check,
+    check: &mut Validator,
     field: &str,
     namespace: &str,
     secret: Option<&str>,
@@ -122,7 +122,7 @@ pub(crate) fn target_body(target: &Target) -> TargetBody {
 ///
 /// # Errors
 /// It cannot be used, and why.
-pub(crate) fn target_of(body: &TargetBody, namespace: &str) -> Result<Target, String> {
+pub(crate) fn decode_target(body: &TargetBody, namespace: &str) -> Result<Target, String> {
     let lmtp = body.lmtp_port > 0;
     let port = if lmtp { body.lmtp_port } else { body.port };
     let port = u16::try_from(port)

@@ -4,12 +4,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::catalog::Catalog;
-use crate::retired::HEARD_MS;
+use crate::retired::RETIREMENT_GRACE_MS;
 use crate::wildcard::{covers, owning_declarations};
 
 /// What is known of a message's acceptance.
 #[derive(Clone, Copy, Debug)]
-pub struct Accepted<'a> {
+pub struct AcceptanceInfo<'a> {
     /// Who answers for it.
     pub tenant: &'a str,
     /// When, ms since 1970.
@@ -20,9 +20,9 @@ pub struct Accepted<'a> {
 
 /// Declarations that were removed: by their `domain`, then by tenant, the time in ms since 1970.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Removed(HashMap<Arc<str>, HashMap<Arc<str>, u64>>);
+pub(crate) struct RemovedDeclarations(HashMap<Arc<str>, HashMap<Arc<str>, u64>>);
 
-impl Removed {
+impl RemovedDeclarations {
     /// The latest removal counts.
     pub fn add(&mut self, domain: &Arc<str>, tenant: &Arc<str>, at_ms: u64) {
         let of_domain = self.0.entry(domain.clone()).or_default();
@@ -30,7 +30,7 @@ impl Removed {
         *known = at_ms.max(*known);
     }
 
-    fn of(&self, domain: &str) -> impl Iterator<Item = (&str, u64)> {
+    fn removals(&self, domain: &str) -> impl Iterator<Item = (&str, u64)> {
         let all = self.0.get(domain).into_iter().flatten();
         all.map(|(tenant, at_ms)| (&**tenant, *at_ms))
     }
@@ -44,11 +44,11 @@ impl Catalog {
 
     /// Whether the keys of the tenant's declaration `declared` may sign a message whose author is
     /// in the domain `author`: it was in force at the acceptance, and no other tenant's was nearer.
-    pub fn may_sign(&self, declared: &str, author: &str, accepted: Accepted<'_>) -> bool {
+    pub fn may_sign(&self, declared: &str, author: &str, accepted: AcceptanceInfo<'_>) -> bool {
         let is_other = |tenant: &str| tenant != accepted.tenant;
         let is_taken = |nearer: String| {
             let live = self.declared.named(&nearer);
-            let mut removed = self.removed.of(&nearer);
+            let mut removed = self.removed.removals(&nearer);
             live.is_some_and(|live| is_other(&live.tenant))
                 || removed.any(|(tenant, at_ms)| is_other(tenant) && accepted.at_ms <= at_ms)
         };
@@ -56,7 +56,7 @@ impl Catalog {
         self.was_in_force(declared, accepted) && !nearer.any(is_taken)
     }
 
-    fn was_in_force(&self, declared: &str, accepted: Accepted<'_>) -> bool {
+    fn was_in_force(&self, declared: &str, accepted: AcceptanceInfo<'_>) -> bool {
         let live = self.declared.named(declared);
         if live.is_some_and(|live| live.outbound && *live.tenant == *accepted.tenant) {
             return true;
@@ -64,9 +64,14 @@ impl Catalog {
         // Edges hear of a removal a little later. One that accepted a sender which only this
         // declaration permitted had not heard yet.
         let sender = accepted.sender_domain;
-        let edge_was_behind = covers(declared, sender) && self.sender_of(sender).is_none();
-        let grace_ms = if edge_was_behind { HEARD_MS } else { 0 };
-        let mut removed = self.removed.of(declared);
+        let edge_was_behind =
+            covers(declared, sender) && self.outbound_declaration(sender).is_none();
+        let grace_ms = if edge_was_behind {
+            RETIREMENT_GRACE_MS
+        } else {
+            0
+        };
+        let mut removed = self.removed.removals(declared);
         !removed.any(|(tenant, at_ms)| {
             tenant == accepted.tenant && accepted.at_ms > at_ms.saturating_add(grace_ms)
         })

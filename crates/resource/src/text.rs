@@ -1,7 +1,7 @@
 //! Octets of a file to text, whatever editor saved it.
 
 /// The byte-order mark in UTF-8.
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// DOS programs end a text with it.
 const END_OF_TEXT: char = '\u{1a}';
 
@@ -14,23 +14,23 @@ pub fn file_bytes_max(start: &[u8]) -> u64 {
         [1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, 1..=255, ..] => 2,
         _ => 1,
     };
-    crate::parse::FILE_OCTETS_MAX as u64 * bytes_per_unit
+    crate::parse::FILE_BYTES_MAX as u64 * bytes_per_unit
 }
 
 /// The text of a YAML file in UTF-8, UTF-16 or UTF-32 (YAML 1.2, section 5.2), with plain spaces and line ends.
 ///
 /// # Errors
 /// It is in none of them: which octet in which line shows it, and what to do.
-pub fn text_of(octets: &[u8]) -> Result<String, String> {
-    let text = match octets {
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+    let text = match bytes {
         [0xff, 0xfe, 0, 0, rest @ ..] => utf32(rest, u32::from_le_bytes)?,
         [0, 0, 0xfe, 0xff, rest @ ..] => utf32(rest, u32::from_be_bytes)?,
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
         // Without a mark: a YAML file begins with an ASCII character.
-        [1..=255, 0, 1..=255, 0, ..] => utf16(octets, u16::from_le_bytes)?,
-        [0, 1..=255, 0, 1..=255, ..] => utf16(octets, u16::from_be_bytes)?,
-        octets => utf8(octets.strip_prefix(UTF8_MARK).unwrap_or(octets))?,
+        [1..=255, 0, 1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
+        [0, 1..=255, 0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes)?,
+        bytes => utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
     };
     if let Some(at) = text.find('\0') {
         return Err(format!(
@@ -38,11 +38,11 @@ pub fn text_of(octets: &[u8]) -> Result<String, String> {
             line(&text.as_bytes()[..at])
         ));
     }
-    Ok(plain(text.trim_end_matches(END_OF_TEXT)))
+    Ok(normalize_whitespace(text.trim_end_matches(END_OF_TEXT)))
 }
 
 /// Spaces that only look like spaces become some, marks without width go, and each line ends with a line feed.
-fn plain(text: &str) -> String {
+fn normalize_whitespace(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut all = text.chars().peekable();
     while let Some(one) = all.next() {
@@ -67,29 +67,29 @@ fn plain(text: &str) -> String {
     out
 }
 
-fn utf8(octets: &[u8]) -> Result<String, String> {
-    let text = std::str::from_utf8(octets);
+fn utf8(bytes: &[u8]) -> Result<String, String> {
+    let text = std::str::from_utf8(bytes);
     text.map(str::to_owned).map_err(|error| {
         let at = error.valid_up_to();
         format!(
             "line {} holds the octet 0x{:02X}, which is not UTF-8: the file was saved in an older encoding (such as \
              Windows-1252); save it as UTF-8",
-            line(&octets[..at]),
-            octets.get(at).copied().unwrap_or_default()
+            line(&bytes[..at]),
+            bytes.get(at).copied().unwrap_or_default()
         )
     })
 }
 
-fn utf16(octets: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let pairs = octets.chunks_exact(2);
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+    let pairs = bytes.chunks_exact(2);
     let whole = pairs.remainder().is_empty();
     let units: Vec<u16> = pairs.map(|pair| unit([pair[0], pair[1]])).collect();
     let text = String::from_utf16(&units).ok().filter(|_| whole);
     text.ok_or_else(|| damaged("UTF-16"))
 }
 
-fn utf32(octets: &[u8], unit: fn([u8; 4]) -> u32) -> Result<String, String> {
-    let fours = octets.chunks_exact(4);
+fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<String, String> {
+    let fours = bytes.chunks_exact(4);
     let whole = fours.remainder().is_empty();
     let text: Option<String> = fours
         .map(|four| char::from_u32(unit([four[0], four[1], four[2], four[3]])))
@@ -103,7 +103,7 @@ fn damaged(encoding: &str) -> String {
 
 /// The line that comes after these octets.
 fn line(before: &[u8]) -> usize {
-    1 + before.iter().filter(|octet| **octet == b'\n').count()
+    1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
 
 #[cfg(test)]
@@ -113,16 +113,16 @@ mod tests {
     const TEXT: &str = "kind: X # für Köln\na: 1\n";
 
     fn units<const N: usize>(mark: &[u8], each: impl Fn(char) -> [u8; N]) -> Vec<u8> {
-        let mut octets = mark.to_vec();
-        octets.extend(TEXT.chars().flat_map(each));
-        octets
+        let mut bytes = mark.to_vec();
+        bytes.extend(TEXT.chars().flat_map(each));
+        bytes
     }
 
     #[test]
     fn every_encoding_of_yaml_gives_the_same_text() {
-        for octets in [
+        for bytes in [
             TEXT.as_bytes().to_vec(),
-            [UTF8_MARK, TEXT.as_bytes()].concat(),
+            [UTF8_BOM, TEXT.as_bytes()].concat(),
             units(b"\xff\xfe", |c| (c as u16).to_le_bytes()),
             units(b"\xfe\xff", |c| (c as u16).to_be_bytes()),
             units(b"", |c| (c as u16).to_le_bytes()),
@@ -134,18 +134,18 @@ mod tests {
             TEXT.replace(' ', "\u{a0}").into_bytes(),
             format!("\u{202a}{TEXT}\u{1a}").into_bytes(),
         ] {
-            assert_eq!(text_of(&octets).as_deref(), Ok(TEXT), "{octets:?}");
+            assert_eq!(decode_text(&bytes).as_deref(), Ok(TEXT), "{bytes:?}");
         }
     }
 
     #[test]
-    fn another_encoding_is_named_with_octet_and_line() {
-        let error = text_of(b"a: 1\nb: K\xf6ln\n").unwrap_err();
+    fn invalid_encoding_error_names_byte_and_line() {
+        let error = decode_text(b"a: 1\nb: K\xf6ln\n").unwrap_err();
         assert!(
             error.starts_with("line 2 holds the octet 0xF6, which is not UTF-8"),
             "{error}"
         );
-        assert!(text_of(b"\xff\xfea").unwrap_err().contains("UTF-16"));
-        assert!(text_of(b"abc\0\n").unwrap_err().contains("line 1"));
+        assert!(decode_text(b"\xff\xfea").unwrap_err().contains("UTF-16"));
+        assert!(decode_text(b"abc\0\n").unwrap_err().contains("line 1"));
     }
 }

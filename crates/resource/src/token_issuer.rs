@@ -7,7 +7,7 @@ use token::Keys;
 
 use crate::catalog::Catalog;
 use crate::document::{Audience, Document, DocumentKey, DocumentKind, TokenIssuerBody};
-use crate::encode::{Fault, Named};
+use crate::encode::{FieldError, ResourceId};
 
 /// Kubernetes renews a pod's token after a day at the latest, so no pod needs a longer one.
 const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(86_400);
@@ -25,25 +25,29 @@ pub struct TokenIssuer {
 ///
 /// # Errors
 /// No token could be checked with it.
-pub fn token_issuer(of: Named<'_>, issuer: &str, jwks: &str) -> Result<Document, Vec<Fault>> {
+pub fn token_issuer(
+    of: ResourceId<'_>,
+    issuer: &str,
+    jwks: &str,
+) -> Result<Document, Vec<FieldError>> {
     let body = TokenIssuerBody {
         issuer: issuer.into(),
         jwks: jwks.into(),
     };
     let fault = |text| {
         let field = "jwks".into();
-        vec![Fault { field, text }]
+        vec![FieldError { field, text }]
     };
-    of_body(body.clone()).map_err(fault)?;
+    from_body(body.clone()).map_err(fault)?;
     let key = DocumentKey::new(DocumentKind::TokenIssuer, of.namespace, of.name);
-    Ok(Document::of(key, of.generation, Audience::Edge, &body))
+    Ok(Document::encode(key, of.generation, Audience::Edge, &body))
 }
 
 /// What a node makes of it.
 ///
 /// # Errors
 /// It cannot be used, and why.
-pub(crate) fn of_body(body: TokenIssuerBody) -> Result<TokenIssuer, String> {
+pub(crate) fn from_body(body: TokenIssuerBody) -> Result<TokenIssuer, String> {
     let keys = Keys::parse(&body.jwks).map_err(|error| error.to_string())?;
     match keys.is_empty() || body.issuer.is_empty() {
         true => Err(

@@ -9,16 +9,16 @@ use ipnet::IpNet;
 use crate::target::Host;
 
 /// Octets of a domain name (RFC 1035 section 2.3.4, less the root's length octet and dot).
-pub const DOMAIN_OCTETS_MAX: usize = 253;
+pub const DOMAIN_BYTES_MAX: usize = 253;
 /// Octets of a DNS label (RFC 1035 section 2.3.4); names of resources are labels too.
-const LABEL_OCTETS_MAX: usize = 63;
+const LABEL_BYTES_MAX: usize = 63;
 /// Octets of an address's local part (RFC 5321 section 4.5.3.1.1).
-const LOCAL_OCTETS_MAX: usize = 64;
+const LOCAL_PART_BYTES_MAX: usize = 64;
 /// ASCII that no domain has, beside what cannot be seen. Underscores are in use.
 const NOT_IN_DOMAINS: idna::AsciiDenyList =
     idna::AsciiDenyList::new(true, "!\"#$%&'()*+,/:;<=>?@[\\]^`{|}~");
-/// Octets of a Secret's name. With a namespace it fits into the key of a document ([`crate::document::KEY_OCTETS_MAX`]).
-const SECRET_NAME_OCTETS_MAX: usize = 128;
+/// Octets of a Secret's name. With a namespace it fits into the key of a document ([`crate::document::KEY_BYTES_MAX`]).
+const SECRET_NAME_BYTES_MAX: usize = 128;
 /// Port of DNS (RFC 1035 section 4.2).
 const DNS_PORT: u16 = 53;
 
@@ -38,9 +38,9 @@ pub(crate) fn parse_any_domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let ascii = idna::domain_to_ascii_cow(bare.as_bytes(), NOT_IN_DOMAINS)
         .map_err(|_| format!("`{text}` is no domain name; write one like example.org"))?;
-    if ascii.is_empty() || ascii.len() > DOMAIN_OCTETS_MAX {
+    if ascii.is_empty() || ascii.len() > DOMAIN_BYTES_MAX {
         return Err(format!(
-            "`{text}` has {} octets; a domain name has 1 to {DOMAIN_OCTETS_MAX}",
+            "`{text}` has {} octets; a domain name has 1 to {DOMAIN_BYTES_MAX}",
             ascii.len()
         ));
     }
@@ -48,7 +48,7 @@ pub(crate) fn parse_any_domain(text: &str) -> Result<String, String> {
     let is_label = |label: &str| is_label(&label.replace('_', "x"));
     if let Some(label) = ascii.split('.').find(|label| !is_label(label)) {
         return Err(format!(
-            "`{text}` is no domain name: `{label}` is no label (1 to {LABEL_OCTETS_MAX} letters, digits and inner hyphens)"
+            "`{text}` is no domain name: `{label}` is no label (1 to {LABEL_BYTES_MAX} letters, digits and inner hyphens)"
         ));
     }
     if ascii.parse::<IpAddr>().is_ok() {
@@ -67,7 +67,11 @@ pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, String> {
     let (local, domain) = text.rsplit_once('@').ok_or_else(wrong)?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._+-".contains(c);
     let dots = local.starts_with('.') || local.ends_with('.') || local.contains("..");
-    if local.is_empty() || local.len() > LOCAL_OCTETS_MAX || dots || !local.chars().all(is_plain) {
+    if local.is_empty()
+        || local.len() > LOCAL_PART_BYTES_MAX
+        || dots
+        || !local.chars().all(is_plain)
+    {
         return Err(wrong());
     }
     Ok(format!("{local}@{}", parse_domain(domain)?).into())
@@ -178,11 +182,11 @@ pub fn parse_resolver(text: &str) -> Result<SocketAddr, String> {
     };
     address.ok_or_else(|| {
         let is_name = text.contains(|c: char| c.is_ascii_alphabetic()) && !text.contains("::");
-        let why = match is_name {
+        let reason = match is_name {
             true => "a name, and names are found by asking resolvers",
             false => "no resolver",
         };
-        format!("`{text}` is {why}; write its IP address, or address and port like 192.0.2.1:53 or [2001:db8::1]:53")
+        format!("`{text}` is {reason}; write its IP address, or address and port like 192.0.2.1:53 or [2001:db8::1]:53")
     })
 }
 
@@ -219,10 +223,10 @@ pub fn parse_quantity(text: &str) -> Result<u64, String> {
         return Err(wrong());
     }
     let digits: u128 = format!("{whole}{part}").parse().map_err(|_| wrong())?;
-    let octets = digits.checked_mul(factor);
-    let octets = octets.map(|octets| octets.div_ceil(10_u128.pow(scale)));
-    octets
-        .and_then(|octets| u64::try_from(octets).ok())
+    let bytes = digits.checked_mul(factor);
+    let bytes = bytes.map(|bytes| bytes.div_ceil(10_u128.pow(scale)));
+    bytes
+        .and_then(|bytes| u64::try_from(bytes).ok())
         .ok_or_else(|| format!("`{text}` is too large; write one like 50Mi"))
 }
 
@@ -232,7 +236,7 @@ pub fn parse_label(text: &str) -> Result<String, String> {
         return Ok(text.into());
     }
     Err(format!(
-        "`{text}` is no DNS label; write 1 to {LABEL_OCTETS_MAX} lower-case letters, digits and inner hyphens"
+        "`{text}` is no DNS label; write 1 to {LABEL_BYTES_MAX} lower-case letters, digits and inner hyphens"
     ))
 }
 
@@ -241,10 +245,10 @@ pub fn parse_label(text: &str) -> Result<String, String> {
 pub(crate) fn parse_secret_name(text: &str) -> Result<String, String> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match begins && text.len() <= SECRET_NAME_OCTETS_MAX && text.chars().all(is_name) {
+    match begins && text.len() <= SECRET_NAME_BYTES_MAX && text.chars().all(is_name) {
         true => Ok(text.into()),
         false => Err(format!(
-            "this is no name of a Secret: write 1 to {SECRET_NAME_OCTETS_MAX} letters, digits, hyphens and dots; the password itself \
+            "this is no name of a Secret: write 1 to {SECRET_NAME_BYTES_MAX} letters, digits, hyphens and dots; the password itself \
              stands in the Secret"
         )),
     }
@@ -259,7 +263,7 @@ pub(crate) fn bounded<T: PartialOrd + Display>(value: T, min: T, max: T) -> Resu
 }
 
 fn is_label(label: &str) -> bool {
-    (1..=LABEL_OCTETS_MAX).contains(&label.len())
+    (1..=LABEL_BYTES_MAX).contains(&label.len())
         && label
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || b == b'-')
@@ -272,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_names_as_machines_and_containers_have_them() {
+    fn host_parsing_accepts_machine_and_container_names() {
         for (text, expected) in [
             ("Mail_Server", "mail_server"),
             ("mx.example.", "mx.example."),
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_refused_with_the_text_that_would_be_right() {
+    fn network_errors_suggest_correct_form() {
         assert_eq!(
             parse_network("10.0.0.1/8"),
             Err("`10.0.0.1/8` has bits set behind its prefix; write 10.0.0.0/8".into())

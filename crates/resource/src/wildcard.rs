@@ -14,7 +14,7 @@ pub fn parse_declared(text: &str) -> Result<String, String> {
         _ if text == EVERY_DOMAIN => Ok(text.into()),
         Some(above) => {
             let declared = format!("*.{}", parse_any_domain(above)?);
-            match declared.len() > crate::validate::DOMAIN_OCTETS_MAX {
+            match declared.len() > crate::validate::DOMAIN_BYTES_MAX {
                 true => Err(format!("`{text}` is too long; no domain is below it")),
                 false => Ok(declared),
             }
@@ -58,7 +58,7 @@ pub(crate) fn covers(declared: &str, domain: &str) -> bool {
 
 /// What one declaration says, as far as others depend on it.
 #[derive(Clone, Debug)]
-pub(crate) struct Declared {
+pub(crate) struct DomainDeclaration {
     /// `shop.example`, `*.shop.example` or `*`.
     pub domain: Arc<str>,
     pub tenant: Arc<str>,
@@ -72,13 +72,13 @@ pub(crate) struct Declared {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Declarations {
     /// Those of one domain, by it.
-    exact: HashMap<Arc<str>, Declared>,
+    exact: HashMap<Arc<str>, DomainDeclaration>,
     /// Those of all domains below one, by that one; `*` by the empty one.
-    below: HashMap<Arc<str>, Declared>,
+    below: HashMap<Arc<str>, DomainDeclaration>,
 }
 
 impl Declarations {
-    pub fn add(&mut self, declared: Declared) {
+    pub fn add(&mut self, declared: DomainDeclaration) {
         let above = match &*declared.domain {
             EVERY_DOMAIN => Some(""),
             domain => domain.strip_prefix("*."),
@@ -101,27 +101,27 @@ impl Declarations {
     }
 
     /// The same with whose it is.
-    pub fn sender(&self, domain: &str) -> Option<&Declared> {
+    pub fn sender(&self, domain: &str) -> Option<&DomainDeclaration> {
         self.nearest(domain, |declared| declared.outbound)
     }
 
     /// All declarations, in no order.
-    pub fn all(&self) -> impl Iterator<Item = &Declared> {
+    pub fn all(&self) -> impl Iterator<Item = &DomainDeclaration> {
         self.exact.values().chain(self.below.values())
     }
 
     /// Those of one domain.
-    pub fn of_one_domain(&self) -> impl Iterator<Item = &Declared> {
+    pub fn non_wildcard(&self) -> impl Iterator<Item = &DomainDeclaration> {
         self.exact.values()
     }
 
     /// The nearest of [`owning_declarations`].
-    pub fn owner(&self, domain: &str) -> Option<&Declared> {
+    pub fn owner(&self, domain: &str) -> Option<&DomainDeclaration> {
         owning_declarations(domain).find_map(|declared| self.named(&declared))
     }
 
     /// The declaration of exactly this.
-    pub fn named(&self, declared: &str) -> Option<&Declared> {
+    pub fn named(&self, declared: &str) -> Option<&DomainDeclaration> {
         match declared.strip_prefix("*.") {
             _ if declared == EVERY_DOMAIN => self.below.get(""),
             Some(above) => self.below.get(above),
@@ -131,9 +131,13 @@ impl Declarations {
 
     /// The domain itself, else the nearest wildcard above it, that says something of this direction. What a tenant declared is
     /// its own with all below it: a wildcard of another tenant does not reach over it.
-    fn nearest(&self, domain: &str, says: fn(&Declared) -> bool) -> Option<&Declared> {
+    fn nearest(
+        &self,
+        domain: &str,
+        direction: fn(&DomainDeclaration) -> bool,
+    ) -> Option<&DomainDeclaration> {
         let own = self.exact.get(domain);
-        if let Some(own) = own.filter(|own| says(own)) {
+        if let Some(own) = own.filter(|own| direction(own)) {
             return Some(own);
         }
         if self.below.is_empty() {
@@ -149,7 +153,7 @@ impl Declarations {
                 if passed.is_some_and(|passed| passed.tenant != declared.tenant) {
                     return None;
                 }
-                if is_wildcard && says(declared) {
+                if is_wildcard && direction(declared) {
                     return Some(declared);
                 }
                 passed = Some(declared);
@@ -166,19 +170,19 @@ mod tests {
     /// Declarations as (domain, tenant, directions: `i`, `o` or both).
     fn declared(all: &[(&str, &str, &str)]) -> Declarations {
         let mut declarations = Declarations::default();
-        for (domain, tenant, says) in all {
-            declarations.add(Declared {
+        for (domain, tenant, direction) in all {
+            declarations.add(DomainDeclaration {
                 domain: (*domain).into(),
                 tenant: (*tenant).into(),
-                inbound: says.contains('i'),
-                outbound: says.contains('o'),
+                inbound: direction.contains('i'),
+                outbound: direction.contains('o'),
             });
         }
         declarations
     }
 
     #[test]
-    fn the_nearest_declaration_holds_and_none_reaches_over_another_tenants() {
+    fn nearest_declaration_wins_without_crossing_tenants() {
         let all = declared(&[
             ("*", "mail", "o"),
             ("own.example", "mail", "i"),

@@ -33,7 +33,7 @@ pub enum Credentials {
 
 /// The server's challenge is none of the mechanism, or the server does not know the password that it seems to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum ExchangeError {
     /// It is none of the mechanism.
     #[error("the server's challenge is not one of this mechanism")]
     Malformed,
@@ -49,7 +49,7 @@ pub enum Fault {
 
 /// Which of the server's mechanisms a client may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Selection {
+pub enum MechanismSelection {
     /// Any, the strongest first.
     #[default]
     Any,
@@ -62,7 +62,7 @@ pub enum Selection {
 impl Credentials {
     /// The mechanisms that can use these credentials, in the order in which to try them.
     /// `offered` lists the server's mechanisms, separated by spaces.
-    pub fn candidates(&self, offered: &str, selection: Selection) -> Vec<Mechanism> {
+    pub fn candidates(&self, offered: &str, selection: MechanismSelection) -> Vec<Mechanism> {
         let mut usable = match self {
             Credentials::Password { .. } => {
                 vec![Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login]
@@ -75,9 +75,9 @@ impl Credentials {
             words.any(|word| Mechanism::parse(word) == Some(*one))
         });
         match selection {
-            Selection::Any => {}
-            Selection::Prefer(first) => usable.sort_by_key(|one| *one != first),
-            Selection::Only(only) => usable.retain(|one| *one == only),
+            MechanismSelection::Any => {}
+            MechanismSelection::Prefer(first) => usable.sort_by_key(|one| *one != first),
+            MechanismSelection::Only(only) => usable.retain(|one| *one == only),
         }
         usable
     }
@@ -86,28 +86,28 @@ impl Credentials {
 /// One login.
 #[derive(Debug)]
 pub struct Exchange {
-    state: State,
+    state: ClientState,
 }
 
 #[derive(Debug)]
-enum State {
+enum ClientState {
     /// LOGIN: the name, then the password.
-    Naming(String, Secret),
-    Passing(Secret),
+    SendUsername(String, Secret),
+    SendPassword(Secret),
     /// SCRAM: the server says how to hash.
-    Hashing {
+    AwaitServerFirst {
         password: Secret,
         bare: String,
         nonce: String,
     },
     /// SCRAM: the server proves that it knows the password.
-    Proving(String),
+    AwaitServerFinal(String),
     /// All was said. A token that is refused is explained in a challenge, which wants an empty response.
     Sent,
     /// The same, and the challenge wants one octet (RFC 7628 section 3.2.3).
-    Borne,
+    BearerSent,
     /// The server proved it.
-    Proved,
+    ServerVerified,
 }
 
 impl Exchange {
@@ -125,22 +125,25 @@ impl Exchange {
         };
         let text = secret.expose();
         let (state, initial) = match mechanism {
-            Mechanism::Plain => (State::Sent, Some(format!("\0{username}\0{text}"))),
-            Mechanism::Login => (State::Naming(username.clone(), secret.clone()), None),
+            Mechanism::Plain => (ClientState::Sent, Some(format!("\0{username}\0{text}"))),
+            Mechanism::Login => (
+                ClientState::SendUsername(username.clone(), secret.clone()),
+                None,
+            ),
             Mechanism::XOAuth2 => {
                 let response = format!("user={username}\x01auth=Bearer {text}\x01\x01");
-                (State::Sent, Some(response))
+                (ClientState::Sent, Some(response))
             }
             Mechanism::OAuthBearer => {
                 let username = scram::escape(username);
                 let response = format!("n,a={username},\x01auth=Bearer {text}\x01\x01");
-                (State::Borne, Some(response))
+                (ClientState::BearerSent, Some(response))
             }
             Mechanism::ScramSha256 => {
-                let username = scram::escape(&crate::prepared(username));
+                let username = scram::escape(&crate::saslprep_or_raw(username));
                 let bare = format!("n={username},r={nonce}");
                 let first = format!("n,,{bare}");
-                let state = State::Hashing {
+                let state = ClientState::AwaitServerFirst {
                     password: secret.clone(),
                     bare,
                     nonce: nonce.into(),
@@ -155,31 +158,31 @@ impl Exchange {
     ///
     /// # Errors
     /// There is none: the login failed.
-    pub fn challenge(&mut self, octets: &[u8]) -> Result<Vec<u8>, Fault> {
-        match std::mem::replace(&mut self.state, State::Sent) {
+    pub fn challenge(&mut self, bytes: &[u8]) -> Result<Vec<u8>, ExchangeError> {
+        match std::mem::replace(&mut self.state, ClientState::Sent) {
             // What it asks for is not looked at: some servers write it in other words.
-            State::Naming(username, password) => {
-                self.state = State::Passing(password);
+            ClientState::SendUsername(username, password) => {
+                self.state = ClientState::SendPassword(password);
                 Ok(username.into_bytes())
             }
-            State::Passing(password) => Ok(password.expose().into()),
-            State::Hashing {
+            ClientState::SendPassword(password) => Ok(password.expose().into()),
+            ClientState::AwaitServerFirst {
                 password,
                 bare,
                 nonce,
             } => {
-                let text = std::str::from_utf8(octets).map_err(|_| Fault::Malformed)?;
+                let text = std::str::from_utf8(bytes).map_err(|_| ExchangeError::Malformed)?;
                 self.prove(text, &password, &bare, &nonce)
             }
-            State::Proving(signature) => {
-                if octets != format!("v={signature}").as_bytes() {
-                    return Err(Fault::Impostor);
+            ClientState::AwaitServerFinal(signature) => {
+                if bytes != format!("v={signature}").as_bytes() {
+                    return Err(ExchangeError::Impostor);
                 }
-                self.state = State::Proved;
+                self.state = ClientState::ServerVerified;
                 Ok(Vec::new())
             }
-            State::Borne => Ok(vec![1]),
-            State::Sent | State::Proved => Ok(Vec::new()),
+            ClientState::BearerSent => Ok(vec![1]),
+            ClientState::Sent | ClientState::ServerVerified => Ok(Vec::new()),
         }
     }
 
@@ -187,9 +190,11 @@ impl Exchange {
     ///
     /// # Errors
     /// It never proved that it knows the password, though the mechanism has it.
-    pub fn finish(&self) -> Result<(), Fault> {
+    pub fn finish(&self) -> Result<(), ExchangeError> {
         match self.state {
-            State::Hashing { .. } | State::Proving(_) => Err(Fault::Impostor),
+            ClientState::AwaitServerFirst { .. } | ClientState::AwaitServerFinal(_) => {
+                Err(ExchangeError::Impostor)
+            }
             _ => Ok(()),
         }
     }
@@ -199,25 +204,29 @@ impl Exchange {
         first: &str,
         password: &Secret,
         bare: &str,
-        own: &str,
-    ) -> Result<Vec<u8>, Fault> {
+        client_nonce: &str,
+    ) -> Result<Vec<u8>, ExchangeError> {
         let mut parts = first.split(',');
-        let mut attribute = |name| scram::attribute(parts.next(), name).ok_or(Fault::Malformed);
+        let mut attribute =
+            |name| scram::attribute(parts.next(), name).ok_or(ExchangeError::Malformed);
         let (nonce, salt, iterations) = (attribute("r")?, attribute("s")?, attribute("i")?);
-        let salt = BASE64_STANDARD.decode(salt).map_err(|_| Fault::Malformed)?;
-        let iterations: NonZeroU32 = iterations.parse().map_err(|_| Fault::Malformed)?;
-        if !nonce.starts_with(own) || nonce.len() == own.len() {
-            return Err(Fault::Malformed);
+        let salt = BASE64_STANDARD
+            .decode(salt)
+            .map_err(|_| ExchangeError::Malformed)?;
+        let iterations: NonZeroU32 = iterations.parse().map_err(|_| ExchangeError::Malformed)?;
+        if !nonce.starts_with(client_nonce) || nonce.len() == client_nonce.len() {
+            return Err(ExchangeError::Malformed);
         }
         if iterations.get() > ITERATIONS_MAX {
-            return Err(Fault::TooManyIterations(iterations.get()));
+            return Err(ExchangeError::TooManyIterations(iterations.get()));
         }
         let salted = salted(password.expose(), &salt, iterations);
         let without = format!("c=biws,r={nonce}");
-        let said = format!("{bare},{first},{without}");
-        let proof = BASE64_STANDARD.encode(scram::proof(&salted, said.as_bytes()));
+        let auth_message = format!("{bare},{first},{without}");
+        let proof = BASE64_STANDARD.encode(scram::proof(&salted, auth_message.as_bytes()));
         let server_key = mac(&salted, b"Server Key");
-        self.state = State::Proving(scram::signature(&server_key, said.as_bytes()));
+        self.state =
+            ClientState::AwaitServerFinal(scram::signature(&server_key, auth_message.as_bytes()));
         Ok(format!("{without},p={proof}").into_bytes())
     }
 }
@@ -226,7 +235,7 @@ impl Exchange {
 mod tests {
     use super::*;
     use crate::server::{Login, Step};
-    use crate::{SALT_OCTETS, Verifier, server};
+    use crate::{SALT_BYTES, Verifier, server};
 
     fn ann(password: &str) -> Credentials {
         Credentials::Password {
@@ -246,7 +255,7 @@ mod tests {
         let mut step = server.response(&response).unwrap();
         loop {
             step = match step {
-                Step::Challenge(octets) => match client.challenge(&octets) {
+                Step::Challenge(bytes) => match client.challenge(&bytes) {
                     Ok(response) => server.response(&response).unwrap(),
                     Err(_) => return false,
                 },
@@ -273,8 +282,8 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_understand_each_other() {
-        let of = |password| Verifier::of_password(password, [9; SALT_OCTETS]);
+    fn client_and_server_interoperate() {
+        let of = |password| Verifier::from_password(password, [9; SALT_BYTES]);
         // While a password is changed both count.
         let verifiers = [of("new"), of("old")];
         for mechanism in [Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login] {
@@ -299,29 +308,29 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_does_not_know_the_password_is_not_believed() {
+    fn server_without_valid_proof_is_rejected() {
         let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
         client.challenge(b"r=abcdef,s=AAAA,i=4096").unwrap();
         assert_eq!(
             client.finish(),
-            Err(Fault::Impostor),
+            Err(ExchangeError::Impostor),
             "it accepted too soon"
         );
-        assert_eq!(client.challenge(b"v=AAAA"), Err(Fault::Impostor));
+        assert_eq!(client.challenge(b"v=AAAA"), Err(ExchangeError::Impostor));
         let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
         let other = client.challenge(b"r=xyzdef,s=AAAA,i=4096");
-        assert_eq!(other, Err(Fault::Malformed), "not our nonce");
+        assert_eq!(other, Err(ExchangeError::Malformed), "not our nonce");
     }
 
     #[test]
     fn a_server_cannot_ask_for_unlimited_hashing() {
         let (mut client, _) = Exchange::new(Mechanism::ScramSha256, &ann("pencil"), "abc");
         let response = client.challenge(b"r=abcdef,s=AAAA,i=100001");
-        assert_eq!(response, Err(Fault::TooManyIterations(100_001)));
+        assert_eq!(response, Err(ExchangeError::TooManyIterations(100_001)));
     }
 
     #[test]
-    fn the_best_that_is_offered_is_chosen() {
+    fn strongest_offered_mechanism_is_chosen() {
         let token = Credentials::Token {
             username: "a".into(),
             token: "t".into(),
@@ -342,7 +351,7 @@ mod tests {
             ),
             (&token, "PLAIN", None),
         ] {
-            let candidates = credentials.candidates(offered, Selection::Any);
+            let candidates = credentials.candidates(offered, MechanismSelection::Any);
             assert_eq!(candidates.first().copied(), chosen, "{offered}");
         }
     }
@@ -352,16 +361,20 @@ mod tests {
         use Mechanism::{Login, Plain, ScramSha256, XOAuth2};
         let all = "LOGIN PLAIN SCRAM-SHA-256 XOAUTH2";
         for (offered, selection, expected) in [
-            (all, Selection::Any, vec![ScramSha256, Plain, Login]),
             (
                 all,
-                Selection::Prefer(Login),
+                MechanismSelection::Any,
+                vec![ScramSha256, Plain, Login],
+            ),
+            (
+                all,
+                MechanismSelection::Prefer(Login),
                 vec![Login, ScramSha256, Plain],
             ),
-            ("PLAIN", Selection::Prefer(Login), vec![Plain]),
-            (all, Selection::Only(Login), vec![Login]),
-            ("PLAIN", Selection::Only(ScramSha256), vec![]),
-            (all, Selection::Only(XOAuth2), vec![]),
+            ("PLAIN", MechanismSelection::Prefer(Login), vec![Plain]),
+            (all, MechanismSelection::Only(Login), vec![Login]),
+            ("PLAIN", MechanismSelection::Only(ScramSha256), vec![]),
+            (all, MechanismSelection::Only(XOAuth2), vec![]),
         ] {
             let candidates = ann("p").candidates(offered, selection);
             assert_eq!(candidates, expected, "{offered}, {selection:?}");

@@ -19,7 +19,7 @@ pub mod server;
 mod verifier;
 
 pub use secret::Secret;
-pub use verifier::{ITERATIONS, SALT_OCTETS, Verifier, VerifierError};
+pub use verifier::{ITERATIONS, SALT_BYTES, Verifier, VerifierError};
 
 /// How a client logs in.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
@@ -72,6 +72,6 @@ impl std::fmt::Display for Mechanism {
 
 /// Prepares a name or password so that each way of typing it gives the same octets (RFC 4013). What the RFC forbids is taken as it is:
 /// a client that does not know the RFC sends it so too.
-fn prepared(text: &str) -> std::borrow::Cow<'_, str> {
+fn saslprep_or_raw(text: &str) -> std::borrow::Cow<'_, str> {
     stringprep::saslprep(text).unwrap_or(std::borrow::Cow::Borrowed(text))
 }

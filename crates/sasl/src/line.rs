@@ -18,8 +18,8 @@ const LENIENT: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// For the line. Whoever reads the line has the password, so it is a secret too.
-pub fn encode(octets: &[u8]) -> Secret {
-    BASE64_STANDARD.encode(octets).into()
+pub fn encode(bytes: &[u8]) -> Secret {
+    BASE64_STANDARD.encode(bytes).into()
 }
 
 /// From the line; `None`: it is no base64.
@@ -32,9 +32,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_devices_send_is_read() {
+    fn decoding_is_lenient() {
         assert_eq!(encode(b"ann").expose(), "YW5u");
-        for (text, octets) in [
+        for (text, bytes) in [
             ("YW5u", Some("ann")),
             ("", Some("")),
             ("YW4=", Some("an")),
@@ -44,8 +44,8 @@ mod tests {
             ("=", None),
         ] {
             let decoded = decode(text);
-            let decoded = decoded.as_ref().map(|octets| &octets[..]);
-            assert_eq!(decoded, octets.map(str::as_bytes), "{text}");
+            let decoded = decoded.as_ref().map(|bytes| &bytes[..]);
+            assert_eq!(decoded, bytes.map(str::as_bytes), "{text}");
         }
     }
 }

@@ -11,14 +11,14 @@ use crate::verifier::{client_key, hash, mac};
 /// What a client began with, `p=` apart, which we do not offer.
 pub(crate) fn split_gs2(first: &str) -> Option<(&str, &str, &str)> {
     let (flag, rest) = first.split_once(',')?;
-    let (authorized, bare) = rest.split_once(',')?;
+    let (authzid, bare) = rest.split_once(',')?;
     let header = &first[..first.len() - bare.len()];
     let known = ["n", "y"].contains(&flag);
-    let authorized = match authorized {
+    let authzid = match authzid {
         "" => "",
         named => named.strip_prefix("a=")?,
     };
-    known.then_some((header, authorized, bare))
+    known.then_some((header, authzid, bare))
 }
 
 /// The value of an attribute that must stand in this place.
@@ -53,20 +53,20 @@ pub(crate) fn server_first(nonce: &str, verifier: &Verifier) -> String {
 }
 
 /// The client's proof, of the hashed password and of all that was said.
-pub(crate) fn proof(salted: &[u8; 32], said: &[u8]) -> [u8; 32] {
+pub(crate) fn proof(salted: &[u8; 32], auth_message: &[u8]) -> [u8; 32] {
     let key = client_key(salted);
-    xor(key, mac(&hash(&key), said))
+    xor(key, mac(&hash(&key), auth_message))
 }
 
 /// Whether a proof is that of the password that the verifier was made of.
-pub(crate) fn proves(verifier: &Verifier, said: &[u8], proof: &[u8; 32]) -> bool {
-    let key = xor(*proof, mac(&verifier.stored_key, said));
+pub(crate) fn verify_proof(verifier: &Verifier, auth_message: &[u8], proof: &[u8; 32]) -> bool {
+    let key = xor(*proof, mac(&verifier.stored_key, auth_message));
     constant_time::verify_slices_are_equal(&hash(&key), &verifier.stored_key).is_ok()
 }
 
 /// By this the client knows that the server knows the password too.
-pub(crate) fn signature(server_key: &[u8; 32], said: &[u8]) -> String {
-    BASE64_STANDARD.encode(mac(server_key, said))
+pub(crate) fn signature(server_key: &[u8; 32], auth_message: &[u8]) -> String {
+    BASE64_STANDARD.encode(mac(server_key, auth_message))
 }
 
 fn xor(mut a: [u8; 32], b: [u8; 32]) -> [u8; 32] {

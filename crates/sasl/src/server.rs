@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use crate::{Mechanism, Secret, Verifier, scram};
 
 /// Octets of a client's nonce and of a name: far above what clients send, so that nothing large is kept of who is not logged in.
-const WORD_OCTETS_MAX: usize = 1024;
+const FIELD_BYTES_MAX: usize = 1024;
 
 /// What only the outside can say of a login.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -79,19 +79,19 @@ pub struct Malformed;
 #[derive(Debug)]
 pub struct Exchange {
     mechanism: Mechanism,
-    state: State,
+    state: ServerState,
 }
 
 #[derive(Debug)]
-enum State {
+enum ServerState {
     /// Nothing came yet.
-    Begun,
+    Initial,
     /// LOGIN: the password comes next.
-    Named(String),
+    AwaitPassword(String),
     /// A question is open.
-    Asking,
+    AwaitDecision,
     /// SCRAM: the question is what is kept of the passwords.
-    Keyed(First),
+    AwaitVerifiers(ClientFirst),
     /// SCRAM: the proof comes next.
     Proving(Box<Proving>),
     /// SCRAM: the question is whether who proved it may go on. What the client hears if so.
@@ -105,7 +105,7 @@ enum State {
 
 /// SCRAM: the client's first message.
 #[derive(Debug)]
-struct First {
+struct ClientFirst {
     username: String,
     header: String,
     bare: String,
@@ -118,14 +118,14 @@ struct Proving {
     header: String,
     nonce: String,
     /// The messages before the last one, with their commas.
-    said: String,
+    auth_message_prefix: String,
     verifiers: Vec<Verifier>,
 }
 
 impl Exchange {
     /// The client chose this mechanism. What follows is its initial response, if it sent one, else [`Exchange::opening`].
     pub fn new(mechanism: Mechanism) -> Exchange {
-        let state = State::Begun;
+        let state = ServerState::Initial;
         Exchange { mechanism, state }
     }
 
@@ -146,62 +146,63 @@ impl Exchange {
     ///
     /// # Errors
     /// The mechanism does not know it: the exchange is over.
-    pub fn response(&mut self, octets: &[u8]) -> Result<Step, Malformed> {
-        let state = std::mem::replace(&mut self.state, State::Ended);
-        let text = std::str::from_utf8(octets).map_err(|_| Malformed)?;
+    pub fn response(&mut self, bytes: &[u8]) -> Result<Step, Malformed> {
+        let state = std::mem::replace(&mut self.state, ServerState::Ended);
+        let text = std::str::from_utf8(bytes).map_err(|_| Malformed)?;
         match (state, self.mechanism) {
-            (State::Begun, Mechanism::Plain) => self.ask(plain(text)?),
-            (State::Begun, Mechanism::Login) => {
-                if text.len() > WORD_OCTETS_MAX {
+            (ServerState::Initial, Mechanism::Plain) => self.ask(plain(text)?),
+            (ServerState::Initial, Mechanism::Login) => {
+                if text.len() > FIELD_BYTES_MAX {
                     return Err(Malformed);
                 }
-                self.state = State::Named(text.into());
+                self.state = ServerState::AwaitPassword(text.into());
                 Ok(Step::Challenge(b"Password:".into()))
             }
-            (State::Named(username), _) => self.ask(Login::Password {
+            (ServerState::AwaitPassword(username), _) => self.ask(Login::Password {
                 username,
                 password: text.into(),
             }),
-            (State::Begun, Mechanism::OAuthBearer | Mechanism::XOAuth2) => {
+            (ServerState::Initial, Mechanism::OAuthBearer | Mechanism::XOAuth2) => {
                 self.ask(bearer(text, self.mechanism)?)
             }
-            (State::Begun, Mechanism::ScramSha256) => {
-                let first = First::parse(text).ok_or(Malformed)?;
+            (ServerState::Initial, Mechanism::ScramSha256) => {
+                let first = ClientFirst::parse(text).ok_or(Malformed)?;
                 let username = first.username.clone();
-                self.state = State::Keyed(first);
+                self.state = ServerState::AwaitVerifiers(first);
                 Ok(Step::Ask(Login::Verifiers { username }))
             }
-            (State::Proving(proving), _) => {
+            (ServerState::Proving(proving), _) => {
                 let (login, end) = proving.check(text).ok_or(Malformed)?;
-                self.state = State::Proved(end);
+                self.state = ServerState::Proved(end);
                 Ok(Step::Ask(login))
             }
             // Whatever it says: OAUTHBEARER sends one octet, the others none.
-            (State::Ending { accepted: true }, _) => Ok(Step::Accepted),
-            (State::Ending { accepted: false }, _) => Ok(Step::Refused),
+            (ServerState::Ending { accepted: true }, _) => Ok(Step::Accepted),
+            (ServerState::Ending { accepted: false }, _) => Ok(Step::Refused),
             _ => Err(Malformed),
         }
     }
 
     fn ask(&mut self, login: Login) -> Result<Step, Malformed> {
-        self.state = State::Asking;
+        self.state = ServerState::AwaitDecision;
         Ok(Step::Ask(login))
     }
 
     /// Answers [`Login::Verifiers`], with at least one. Passwords of an account that has two are told apart by the proof, if their
     /// verifiers share a salt; else the first one counts. `nonce`: printable, by chance, without a comma.
     pub fn verifiers(&mut self, mut verifiers: Vec<Verifier>, nonce: &str) -> Step {
-        let state = std::mem::replace(&mut self.state, State::Ended);
-        let (State::Keyed(first), Some(one)) = (state, verifiers.first().cloned()) else {
+        let state = std::mem::replace(&mut self.state, ServerState::Ended);
+        let (ServerState::AwaitVerifiers(first), Some(one)) = (state, verifiers.first().cloned())
+        else {
             return Step::Refused;
         };
         verifiers.retain(|other| other.shares_salt(&one));
         let nonce = format!("{}{nonce}", first.nonce);
         let message = scram::server_first(&nonce, &one);
-        self.state = State::Proving(Box::new(Proving {
+        self.state = ServerState::Proving(Box::new(Proving {
             username: first.username,
             header: first.header,
-            said: format!("{},{message},", first.bare),
+            auth_message_prefix: format!("{},{message},", first.bare),
             nonce,
             verifiers,
         }));
@@ -210,10 +211,10 @@ impl Exchange {
 
     /// The outside said yes.
     pub fn accepted(&mut self) -> Step {
-        match std::mem::replace(&mut self.state, State::Ended) {
-            State::Asking => Step::Accepted,
-            State::Proved(end) if !end.is_empty() => {
-                self.state = State::Ending { accepted: true };
+        match std::mem::replace(&mut self.state, ServerState::Ended) {
+            ServerState::AwaitDecision => Step::Accepted,
+            ServerState::Proved(end) if !end.is_empty() => {
+                self.state = ServerState::Ending { accepted: true };
                 Step::Challenge(end.into())
             }
             _ => Step::Refused,
@@ -222,16 +223,16 @@ impl Exchange {
 
     /// The outside said no.
     pub fn refused(&mut self) -> Step {
-        let asked = matches!(self.state, State::Asking);
-        self.state = State::Ended;
+        let asked = matches!(self.state, ServerState::AwaitDecision);
+        self.state = ServerState::Ended;
         match self.mechanism {
             // RFC 7628 section 3.2.2: the client hears why, and says that it did.
             Mechanism::OAuthBearer if asked => {
-                self.state = State::Ending { accepted: false };
+                self.state = ServerState::Ending { accepted: false };
                 Step::Challenge(br#"{"status":"invalid_token"}"#.into())
             }
             Mechanism::XOAuth2 if asked => {
-                self.state = State::Ending { accepted: false };
+                self.state = ServerState::Ending { accepted: false };
                 Step::Challenge(br#"{"status":"401","schemes":"bearer"}"#.into())
             }
             _ => Step::Refused,
@@ -243,10 +244,10 @@ impl Exchange {
 fn plain(text: &str) -> Result<Login, Malformed> {
     let mut parts = text.split('\0');
     let parts = (parts.next(), parts.next(), parts.next(), parts.next());
-    let (Some(authorized), Some(username), Some(password), None) = parts else {
+    let (Some(authzid), Some(username), Some(password), None) = parts else {
         return Err(Malformed);
     };
-    if username.is_empty() || username.len() > WORD_OCTETS_MAX || !is_own(authorized, username) {
+    if username.is_empty() || username.len() > FIELD_BYTES_MAX || !is_own(authzid, username) {
         return Err(Malformed);
     }
     Ok(Login::Password {
@@ -255,8 +256,8 @@ fn plain(text: &str) -> Result<Login, Malformed> {
     })
 }
 
-fn is_own(authorized: &str, username: &str) -> bool {
-    authorized.is_empty() || authorized == username
+fn is_own(authzid: &str, username: &str) -> bool {
+    authzid.is_empty() || authzid == username
 }
 
 /// RFC 7628 section 3.1: `n,a=ann@shop.example,^Ahost=…^Aauth=Bearer …^A^A`; XOAUTH2: `user=ann@shop.example^Aauth=Bearer …^A^A`.
@@ -265,18 +266,18 @@ fn bearer(text: &str, mechanism: Mechanism) -> Result<Login, Malformed> {
     let username = match mechanism {
         Mechanism::OAuthBearer => {
             let header = fields.next().ok_or(Malformed)?;
-            let (_, authorized, rest) = scram::split_gs2(header).ok_or(Malformed)?;
+            let (_, authzid, rest) = scram::split_gs2(header).ok_or(Malformed)?;
             if !rest.is_empty() {
                 return Err(Malformed);
             }
-            scram::unescape(authorized).ok_or(Malformed)?
+            scram::unescape(authzid).ok_or(Malformed)?
         }
         _ => {
             let user = fields.next().and_then(|one| one.strip_prefix("user="));
             user.ok_or(Malformed)?.to_owned()
         }
     };
-    if username.len() > WORD_OCTETS_MAX {
+    if username.len() > FIELD_BYTES_MAX {
         return Err(Malformed);
     }
     let auth = fields.find_map(|field| field.strip_prefix("auth="));
@@ -290,16 +291,16 @@ fn bearer(text: &str, mechanism: Mechanism) -> Result<Login, Malformed> {
     Ok(Login::Token { username, token })
 }
 
-impl First {
-    fn parse(text: &str) -> Option<First> {
-        let (header, authorized, bare) = scram::split_gs2(text)?;
+impl ClientFirst {
+    fn parse(text: &str) -> Option<ClientFirst> {
+        let (header, authzid, bare) = scram::split_gs2(text)?;
         let mut parts = bare.split(',');
         // `m=` would come first: an extension that must be understood.
         let username = scram::unescape(scram::attribute(parts.next(), "n")?)?;
         let nonce = scram::attribute(parts.next(), "r")?;
-        let fits = |word: &str| !word.is_empty() && word.len() <= WORD_OCTETS_MAX;
-        let is_own = is_own(&scram::unescape(authorized)?, &username);
-        (is_own && fits(&username) && fits(nonce)).then(|| First {
+        let fits = |word: &str| !word.is_empty() && word.len() <= FIELD_BYTES_MAX;
+        let is_own = is_own(&scram::unescape(authzid)?, &username);
+        (is_own && fits(&username) && fits(nonce)).then(|| ClientFirst {
             header: header.into(),
             bare: bare.into(),
             nonce: nonce.into(),
@@ -319,11 +320,15 @@ impl Proving {
             return None;
         }
         let proof: [u8; 32] = BASE64_STANDARD.decode(proof).ok()?.try_into().ok()?;
-        let said = format!("{}{without}", self.said);
+        let auth_message = format!("{}{without}", self.auth_message_prefix);
         let mut verifiers = self.verifiers.into_iter();
-        let proven = verifiers.find(|one| scram::proves(one, said.as_bytes(), &proof));
+        let proven =
+            verifiers.find(|one| scram::verify_proof(one, auth_message.as_bytes(), &proof));
         let end = proven.as_ref().map_or(String::new(), |one| {
-            format!("v={}", scram::signature(&one.server_key, said.as_bytes()))
+            format!(
+                "v={}",
+                scram::signature(&one.server_key, auth_message.as_bytes())
+            )
         });
         let login = Login::Proven {
             username: self.username,
@@ -336,7 +341,7 @@ impl Proving {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::SALT_OCTETS;
+    use crate::SALT_BYTES;
 
     fn password(step: Result<Step, Malformed>) -> (String, String) {
         match step {
@@ -377,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_come_in_both_forms_and_a_refusal_is_explained_first() {
+    fn rejected_token_gets_error_challenge() {
         for (mechanism, response, answer) in [
             (
                 Mechanism::OAuthBearer,
@@ -403,9 +408,9 @@ mod tests {
 
     /// The example of RFC 7677 section 3.
     #[test]
-    fn scram_speaks_as_its_rfc_does() {
+    fn scram_matches_rfc_7677_example() {
         let salt = "W22ZaJ0SNY7soEsUEjb6gQ==";
-        let salt: [u8; SALT_OCTETS] = BASE64_STANDARD.decode(salt).unwrap().try_into().unwrap();
+        let salt: [u8; SALT_BYTES] = BASE64_STANDARD.decode(salt).unwrap().try_into().unwrap();
         let iterations = std::num::NonZeroU32::new(4096).unwrap();
         let salted = crate::verifier::salted("pencil", &salt, iterations);
         let verifier = Verifier {
@@ -439,10 +444,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_proven_is_never_accepted() {
+    fn invalid_proof_is_never_accepted() {
         let mut exchange = Exchange::new(Mechanism::ScramSha256);
         exchange.response(b"n,,n=user,r=abc").unwrap();
-        let verifier = Verifier::of_password("pencil", [1; SALT_OCTETS]);
+        let verifier = Verifier::from_password("pencil", [1; SALT_BYTES]);
         exchange.verifiers(vec![verifier], "def");
         let proof = BASE64_STANDARD.encode([0; 32]);
         let step = exchange.response(format!("c=biws,r=abcdef,p={proof}").as_bytes());
@@ -461,8 +466,8 @@ mod tests {
     proptest::proptest! {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(256))]
         #[test]
-        fn no_response_stops_the_server(mechanism in 0..5usize, octets: Vec<u8>, text in "(n|y|p=x),(a=b)?,(n=[a=,]{0,4},)?(r=a*)?.*") {
-            for response in [octets, text.into_bytes()] {
+        fn arbitrary_responses_never_panic(mechanism in 0..5usize, bytes: Vec<u8>, text in "(n|y|p=x),(a=b)?,(n=[a=,]{0,4},)?(r=a*)?.*") {
+            for response in [bytes, text.into_bytes()] {
                 let mut exchange = Exchange::new(Mechanism::ALL[mechanism]);
                 if exchange.response(&response).is_ok() {
                     let _ = exchange.response(&response);

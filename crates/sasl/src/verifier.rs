@@ -8,17 +8,17 @@ use aws_lc_rs::{constant_time, digest, hmac, pbkdf2};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::prepared;
+use crate::saslprep_or_raw;
 
 /// Octets of a salt.
-pub const SALT_OCTETS: usize = 16;
+pub const SALT_BYTES: usize = 16;
 /// How often a password is hashed: a millisecond or two of CPU for each login, and as much for each guess of who stole a verifier.
 /// RFC 7677 section 4 asks for 4,096 at least.
 pub const ITERATIONS: u32 = 10_000;
 /// What others may have chosen, at most: some 0.2 s of CPU for a login.
 const ITERATIONS_MAX: u32 = 1_000_000;
 /// Octets of a salt that others chose.
-const SALT_OCTETS_MAX: usize = 64;
+const SALT_BYTES_MAX: usize = 64;
 /// Before the parts of a verifier's text (RFC 5803).
 const SCHEME: &str = "SCRAM-SHA-256";
 
@@ -44,7 +44,7 @@ pub enum VerifierError {
 
 impl Verifier {
     /// Of a password, with a salt by chance.
-    pub fn of_password(password: &str, salt: [u8; SALT_OCTETS]) -> Verifier {
+    pub fn from_password(password: &str, salt: [u8; SALT_BYTES]) -> Verifier {
         let iterations = NonZeroU32::new(ITERATIONS).unwrap_or(NonZeroU32::MIN);
         let salted = salted(password, &salt, iterations);
         Verifier {
@@ -70,7 +70,7 @@ impl Verifier {
         let own = mac(key, username.as_bytes());
         Verifier {
             iterations: NonZeroU32::new(ITERATIONS).unwrap_or(NonZeroU32::MIN),
-            salt: own[..SALT_OCTETS].into(),
+            salt: own[..SALT_BYTES].into(),
             stored_key: mac(key, &own),
             server_key: own,
         }
@@ -87,7 +87,7 @@ impl Verifier {
     }
 
     /// The salt, to make the next password's verifier with; `None`: it has another length than ours.
-    pub fn salt(&self) -> Option<[u8; SALT_OCTETS]> {
+    pub fn salt(&self) -> Option<[u8; SALT_BYTES]> {
         self.salt.as_slice().try_into().ok()
     }
 }
@@ -95,7 +95,7 @@ impl Verifier {
 /// RFC 5802 section 3: Hi, which is PBKDF2.
 pub(crate) fn salted(password: &str, salt: &[u8], iterations: NonZeroU32) -> [u8; 32] {
     let mut out = [0; 32];
-    let password = prepared(password);
+    let password = saslprep_or_raw(password);
     pbkdf2::derive(
         pbkdf2::PBKDF2_HMAC_SHA256,
         iterations,
@@ -106,13 +106,13 @@ pub(crate) fn salted(password: &str, salt: &[u8], iterations: NonZeroU32) -> [u8
     out
 }
 
-pub(crate) fn mac(key: &[u8], octets: &[u8]) -> [u8; 32] {
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), octets);
-    copied(tag.as_ref())
+pub(crate) fn mac(key: &[u8], bytes: &[u8]) -> [u8; 32] {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), bytes);
+    to_array(tag.as_ref())
 }
 
-pub(crate) fn hash(octets: &[u8]) -> [u8; 32] {
-    copied(digest::digest(&digest::SHA256, octets).as_ref())
+pub(crate) fn hash(bytes: &[u8]) -> [u8; 32] {
+    to_array(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
 pub(crate) fn client_key(salted: &[u8; 32]) -> [u8; 32] {
@@ -123,15 +123,15 @@ fn stored_key(salted: &[u8; 32]) -> [u8; 32] {
     hash(&client_key(salted))
 }
 
-fn copied(octets: &[u8]) -> [u8; 32] {
+fn to_array(bytes: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
-    out.copy_from_slice(octets);
+    out.copy_from_slice(bytes);
     out
 }
 
 impl fmt::Display for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |octets: &[u8]| BASE64_STANDARD.encode(octets);
+        let text = |bytes: &[u8]| BASE64_STANDARD.encode(bytes);
         write!(
             f,
             "{SCHEME}${}:{}${}:{}",
@@ -165,12 +165,12 @@ impl FromStr for Verifier {
             let (first, second) = text.split_once(':').ok_or(VerifierError::Malformed)?;
             Ok((first.to_owned(), second.to_owned()))
         };
-        let octets = |text: &str| {
-            let octets = BASE64_STANDARD.decode(text);
-            octets.map_err(|_| VerifierError::Malformed)
+        let bytes = |text: &str| {
+            let bytes = BASE64_STANDARD.decode(text);
+            bytes.map_err(|_| VerifierError::Malformed)
         };
         let key = |text: &str| {
-            let key: Result<[u8; 32], _> = octets(text)?.try_into();
+            let key: Result<[u8; 32], _> = bytes(text)?.try_into();
             key.map_err(|_| VerifierError::Malformed)
         };
         let (iterations, salt) = pair(salting)?;
@@ -179,8 +179,8 @@ impl FromStr for Verifier {
         if iterations.get() > ITERATIONS_MAX {
             return Err(VerifierError::TooManyIterations);
         }
-        let salt = octets(&salt)?;
-        if scheme != SCHEME || salt.is_empty() || salt.len() > SALT_OCTETS_MAX {
+        let salt = bytes(&salt)?;
+        if scheme != SCHEME || salt.is_empty() || salt.len() > SALT_BYTES_MAX {
             return Err(VerifierError::Malformed);
         }
         Ok(Verifier {
@@ -197,8 +197,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verifier_knows_its_password_and_no_other() {
-        let verifier = Verifier::of_password("pässword", [7; SALT_OCTETS]);
+    fn verifier_matches_only_its_password() {
+        let verifier = Verifier::from_password("pässword", [7; SALT_BYTES]);
         assert!(verifier.verifies("pässword"));
         // Typed with a combining mark, and with a space that is none of ASCII's.
         assert!(verifier.verifies("pa\u{308}ssword"));
@@ -210,7 +210,7 @@ mod tests {
 
     /// `SELECT rolpassword` of a PostgreSQL role whose password is `pencil`, made of the salt and keys of RFC 7677 section 3.
     #[test]
-    fn verifiers_of_others_are_read() {
+    fn parses_postgresql_verifiers() {
         let salt = "W22ZaJ0SNY7soEsUEjb6gQ==";
         let salted = salted(
             "pencil",
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_that_does_not_exist_looks_like_one_that_does() {
+    fn decoy_resembles_a_real_verifier() {
         let decoy = |name| Verifier::decoy(name, &[3; 32]);
         assert_eq!(decoy("ann"), decoy("ann"));
         assert_ne!(decoy("ann").salt, decoy("bob").salt);

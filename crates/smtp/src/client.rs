@@ -43,8 +43,8 @@ mod transaction;
 mod types;
 
 use auth::Login;
-pub use meaning::{About, NextHop, reason, reason_of};
-use transaction::Current;
+pub use meaning::{FailureScope, NextHop, reason, reason_from_reply};
+use transaction::ActiveTransaction;
 pub use types::{
     Answer, Config, Failure, Outcome, Output, Question, RecipientOutcome, Stage, Timeouts, Tls,
     Transaction, Verdict,
@@ -53,7 +53,7 @@ pub use types::{
 /// One SMTP session with a next hop.
 pub struct Session {
     config: Arc<Config>,
-    state: State,
+    state: ClientState,
     /// The latest instant that was told.
     now: Instant,
     deadline: Instant,
@@ -72,11 +72,11 @@ pub struct Session {
     /// The connection is secured by TLS.
     tls: bool,
     login: Option<Login>,
-    current: Option<Current>,
+    current: Option<ActiveTransaction>,
     /// The next hop still holds a transaction that we gave up.
-    wants_reset: bool,
-    /// See [`Session::lost_count`].
-    lost_count: bool,
+    needs_reset: bool,
+    /// See [`Session::pipelining_failed`].
+    pipelining_failed: bool,
 }
 
 /// What waits to be written may hold a password.
@@ -91,17 +91,17 @@ impl fmt::Debug for Session {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum ClientState {
     /// A reply is waited for.
-    Talking,
+    AwaitingReply,
     /// [`Question::Next`] is open.
     Idle,
     /// [`Question::Body`] is open.
     Content,
-    /// [`Question::PastDot`] is open; what is in `output` leaves together with the dot.
+    /// [`Question::ConfirmFinalDot`] is open; what is in `output` leaves together with the dot.
     AtDot,
     /// The TLS handshake is under way. What arrives meanwhile is no SMTP.
-    Securing,
+    TlsHandshake,
     /// Nothing is read or said any more.
     Closed,
 }
@@ -132,7 +132,7 @@ impl Session {
     /// We are connected, and wait for the greeting.
     pub fn new(config: Arc<Config>, now: Instant) -> Session {
         Session {
-            state: State::Talking,
+            state: ClientState::AwaitingReply,
             now,
             deadline: now + config.timeouts.greeting,
             config,
@@ -148,8 +148,8 @@ impl Session {
             tls: false,
             login: None,
             current: None,
-            wants_reset: false,
-            lost_count: false,
+            needs_reset: false,
+            pipelining_failed: false,
         }
     }
 
@@ -164,7 +164,7 @@ impl Session {
     /// What arrived, and when. A driver that cannot drain yet, because it still writes, may feed on: what is kept has a bound.
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
-        if matches!(self.state, State::Closed | State::Securing) {
+        if matches!(self.state, ClientState::Closed | ClientState::TlsHandshake) {
             return;
         }
         self.input.extend_from_slice(&bytes);
@@ -175,10 +175,10 @@ impl Session {
     }
 
     /// The connection ended, by the peer or by an error: `reason` is for people. What was fed before counts.
-    pub fn lost(&mut self, reason: &str, now: Instant) {
+    pub fn connection_lost(&mut self, reason: &str, now: Instant) {
         self.now = now;
         while self.step() {}
-        self.broken(
+        self.fail_without_reply(
             report::BAD_CONNECTION,
             format!("connection lost {}: {reason}", self.stage().during()),
         );
@@ -188,20 +188,20 @@ impl Session {
     pub fn answer(&mut self, answer: Answer, now: Instant) {
         self.now = now;
         // What the next hop said while the question was open goes first: a refusal in the middle of content ends it there.
-        while matches!(self.state, State::Content | State::AtDot) && self.step() {}
+        while matches!(self.state, ClientState::Content | ClientState::AtDot) && self.step() {}
         match (self.state, answer) {
-            (State::Idle, Answer::Send(transaction)) => self.begin(*transaction),
-            (State::Idle, Answer::Quit) => {
+            (ClientState::Idle, Answer::Send(transaction)) => self.begin(*transaction),
+            (ClientState::Idle, Answer::Quit) => {
                 self.commands.push_back(Step::Quit);
-                self.state = State::Talking;
+                self.state = ClientState::AwaitingReply;
                 self.send_commands();
             }
-            (State::Content, Answer::Body { bytes, last }) => self.content(bytes, last),
-            (State::AtDot, Answer::Proceed) => self.final_dot(),
-            (State::Securing, Answer::Secured) => self.secured(),
-            (State::Content | State::AtDot, Answer::Abort) => {
+            (ClientState::Content, Answer::Body { bytes, last }) => self.content(bytes, last),
+            (ClientState::AtDot, Answer::Proceed) => self.final_dot(),
+            (ClientState::TlsHandshake, Answer::Secured) => self.tls_established(),
+            (ClientState::Content | ClientState::AtDot, Answer::Abort) => {
                 self.output.clear();
-                self.broken(
+                self.fail_without_reply(
                     report::BAD_CONNECTION,
                     "given up before the end of content".into(),
                 );
@@ -213,12 +213,12 @@ impl Session {
     /// What time it is. A deadline that has passed ends the session.
     pub fn tick(&mut self, now: Instant) {
         self.now = now;
-        if now >= self.deadline && !matches!(self.state, State::Idle | State::Closed) {
+        if now >= self.deadline && !matches!(self.state, ClientState::Idle | ClientState::Closed) {
             self.output.clear();
             // One that answers not even the first command is only slow, and so is one that stalls within content.
             let is_slow = matches!(self.stage(), Stage::Mail | Stage::Body);
-            self.lost_count = self.awaits_several() && !is_slow;
-            self.broken(
+            self.pipelining_failed = self.awaits_multiple_replies() && !is_slow;
+            self.fail_without_reply(
                 report::BAD_CONNECTION,
                 format!("timed out {}", self.stage().during()),
             );
@@ -235,13 +235,13 @@ impl Session {
                 break;
             }
         }
-        if self.state != State::AtDot {
+        if self.state != ClientState::AtDot {
             self.flush();
         }
         match (self.pending.pop_front(), self.state) {
             (Some(output), _) => output,
-            (None, State::Closed) => Output::Close,
-            (None, State::Idle) => Output::Wait(self.now + IDLE_WAIT),
+            (None, ClientState::Closed) => Output::Close,
+            (None, ClientState::Idle) => Output::Wait(self.now + IDLE_WAIT),
             (None, _) => Output::Wait(self.deadline),
         }
     }
@@ -258,23 +258,23 @@ impl Session {
 
     /// Commands went out together, and what came back does not answer them one by one: silence, or a line that is no reply. A
     /// next hop that offers PIPELINING and cannot do it takes them without.
-    pub fn lost_count(&self) -> bool {
-        self.lost_count
+    pub fn pipelining_failed(&self) -> bool {
+        self.pipelining_failed
     }
 
     /// Whether the session waits for a transaction.
     pub fn is_idle(&self) -> bool {
-        self.state == State::Idle
+        self.state == ClientState::Idle
     }
 
     /// Whether the session has ended, so that nothing more is read, and nobody waits for what is still to be written.
-    pub fn is_over(&self) -> bool {
-        self.state == State::Closed
+    pub fn is_closed(&self) -> bool {
+        self.state == ClientState::Closed
     }
 
     /// One line of input. False: there is none.
     fn step(&mut self) -> bool {
-        if self.state == State::Closed {
+        if self.state == ClientState::Closed {
             return false;
         }
         let max = match self.expected.front() {
@@ -302,8 +302,10 @@ impl Session {
                 self.reply(reply);
             }
             // While one reply is awaited none can be taken for another's: what stands before it is passed over.
-            Err(ReplyError::Noise) if !self.awaits_several() || line.trim_ascii().is_empty() => {
-                self.hear_noise(line.trim_ascii());
+            Err(ReplyError::NotAReply)
+                if !self.awaits_multiple_replies() || line.trim_ascii().is_empty() =>
+            {
+                self.record_non_reply_line(line.trim_ascii());
             }
             Err(error) => self.malformed(&error.to_string()),
         }
@@ -316,7 +318,7 @@ impl Session {
     }
 
     /// A warning, a banner, another protocol. A greeting that is to follow comes soon.
-    fn hear_noise(&mut self, line: &[u8]) {
+    fn record_non_reply_line(&mut self, line: &[u8]) {
         if self.noise.is_none() && !line.is_empty() {
             let line = String::from_utf8_lossy(&line[..line.len().min(NOISE_BYTES_SHOWN)]);
             self.noise = Some(line.escape_debug().to_string());
@@ -327,13 +329,13 @@ impl Session {
     }
 
     /// Commands went out together, and more than one has no reply yet.
-    fn awaits_several(&self) -> bool {
+    fn awaits_multiple_replies(&self) -> bool {
         self.extensions.pipelining && self.current.is_some() && self.expected.len() > 1
     }
 
     fn malformed(&mut self, what: &str) {
-        self.lost_count = self.awaits_several();
-        self.broken(
+        self.pipelining_failed = self.awaits_multiple_replies();
+        self.fail_without_reply(
             report::PROTOCOL,
             format!("{what}, {}", self.stage().during()),
         );
@@ -384,7 +386,7 @@ impl Session {
         match (self.expected.front(), self.state) {
             (Some(Step::Greeting), _) => Stage::Greeting,
             (Some(Step::Ehlo | Step::Helo), _) => Stage::Hello,
-            (Some(Step::StartTls), _) | (None, State::Securing) => Stage::StartTls,
+            (Some(Step::StartTls), _) | (None, ClientState::TlsHandshake) => Stage::StartTls,
             (Some(Step::Auth), _) => Stage::Auth,
             (Some(Step::Reset | Step::Mail), _) => Stage::Mail,
             (Some(Step::Rcpt(_)), _) => Stage::Rcpt,
@@ -392,14 +394,14 @@ impl Session {
             (Some(Step::Chunk), _) => Stage::Body,
             (Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot), _) => Stage::FinalDot,
             (Some(Step::Quit), _) => Stage::Quit,
-            (None, State::Content | State::AtDot) => Stage::Body,
+            (None, ClientState::Content | ClientState::AtDot) => Stage::Body,
             (None, _) => Stage::Idle,
         }
     }
 
     /// The session cannot go on, by nobody's reply.
-    fn broken(&mut self, enhanced: EnhancedCode, mut text: String) {
-        if self.state == State::Closed {
+    fn fail_without_reply(&mut self, enhanced: EnhancedCode, mut text: String) {
+        if self.state == ClientState::Closed {
             return;
         }
         let stage = self.stage();
@@ -410,7 +412,7 @@ impl Session {
         self.end(Failure {
             stage,
             verdict: Verdict::Deferred,
-            about: About::Session,
+            scope: FailureScope::Session,
             reply: None,
             enhanced,
             text,
@@ -418,8 +420,8 @@ impl Session {
     }
 
     /// The next hop's own words.
-    fn refusal(&self, reply: Reply, stage: Stage) -> Failure {
-        Failure::of(reply, stage, self.config.next_hop)
+    fn failure_from_reply(&self, reply: Reply, stage: Stage) -> Failure {
+        Failure::from_reply(reply, stage, self.config.next_hop)
     }
 
     /// Ends the session: the failure is that of the transaction on its way, or of the session itself.
@@ -427,7 +429,7 @@ impl Session {
         let failure = self.take_login_refusal().unwrap_or(failure);
         if let Some(current) = self.current.take() {
             self.pending
-                .push_back(Output::Done(current.cut_short(&failure)));
+                .push_back(Output::Done(current.abort(&failure)));
         } else if failure.stage != Stage::Quit {
             self.pending.push_back(Output::Broken(failure));
         }
@@ -441,7 +443,7 @@ impl Session {
         // Whoever answered would wait for an outcome that nothing brings.
         self.pending
             .retain(|output| !matches!(output, Output::Ask(_)));
-        self.state = State::Closed;
+        self.state = ClientState::Closed;
     }
 
     fn flush(&mut self) {

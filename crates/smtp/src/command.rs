@@ -55,7 +55,7 @@ pub enum CommandError {
     Unknown,
     /// A verb of another protocol: a browser or a proxy was made to talk to us.
     #[error("a command of another protocol")]
-    Foreign,
+    OtherProtocol,
     /// The arguments do not parse.
     #[error("bad arguments")]
     BadArguments,
@@ -80,7 +80,7 @@ impl CommandError {
     /// What the peer is told.
     pub fn reply(self) -> Reply {
         match self {
-            CommandError::Unknown | CommandError::Foreign => Reply::unknown_command(),
+            CommandError::Unknown | CommandError::OtherProtocol => Reply::unknown_command(),
             CommandError::BadArguments => Reply::bad_arguments(),
             CommandError::BadHello => Reply::bad_hello(),
             CommandError::BadSender(AddressError::NotAscii) => Reply::smtputf8_needed(),
@@ -114,39 +114,44 @@ impl Grammar {
 }
 
 impl Command {
-    /// Parses a line without its CRLF. `ours` completes `Postmaster`; `smtputf8` was declared for the transaction.
-    pub fn parse(line: &[u8], ours: &Host, smtputf8: bool) -> Result<Command, CommandError> {
+    /// Parses a line without its CRLF. `local_host` completes `Postmaster`; `smtputf8` was declared for the transaction.
+    pub fn parse(line: &[u8], local_host: &Host, smtputf8: bool) -> Result<Command, CommandError> {
         let line = std::str::from_utf8(line).map_err(|_| CommandError::BadArguments)?;
-        Command::parse_text(line, ours, smtputf8, Grammar::Strict)
+        Command::parse_text(line, local_host, smtputf8, Grammar::Strict)
     }
 
     /// Like [`Command::parse`], for a client that is about to log in. Accepts paths without
     /// brackets, and any name in HELO.
     pub fn parse_submitted(
         line: &[u8],
-        ours: &Host,
+        local_host: &Host,
         smtputf8: bool,
     ) -> Result<Command, CommandError> {
-        Command::parse_lossy(line, ours, smtputf8, Grammar::Submitted)
+        Command::parse_lossy(line, local_host, smtputf8, Grammar::Submitted)
     }
 
     /// Like [`Command::parse_submitted`], for a client that may relay. Also accepts display names
     /// and extra brackets in a path, and an internationalised domain without SMTPUTF8.
     pub fn parse_relayed(
         line: &[u8],
-        ours: &Host,
+        local_host: &Host,
         smtputf8: bool,
     ) -> Result<Command, CommandError> {
-        Command::parse_lossy(line, ours, smtputf8, Grammar::Relayed)
+        Command::parse_lossy(line, local_host, smtputf8, Grammar::Relayed)
     }
 
     fn parse_lossy(
         line: &[u8],
-        ours: &Host,
+        local_host: &Host,
         smtputf8: bool,
         grammar: Grammar,
     ) -> Result<Command, CommandError> {
-        let command = Command::parse_text(&String::from_utf8_lossy(line), ours, smtputf8, grammar)?;
+        let command = Command::parse_text(
+            &String::from_utf8_lossy(line),
+            local_host,
+            smtputf8,
+            grammar,
+        )?;
         let mailbox = match &command {
             Command::Mail(path, _) => path.mailbox(),
             Command::Rcpt(mailbox, _) => Some(mailbox),
@@ -162,7 +167,7 @@ impl Command {
 
     fn parse_text(
         line: &str,
-        ours: &Host,
+        local_host: &Host,
         smtputf8: bool,
         grammar: Grammar,
     ) -> Result<Command, CommandError> {
@@ -177,10 +182,10 @@ impl Command {
         upper.make_ascii_uppercase();
         match &*upper {
             b"MAIL" => parse_mail(rest, grammar),
-            b"RCPT" => parse_rcpt(rest, ours, smtputf8, grammar),
-            b"DATA" => alone(rest, Command::Data),
-            b"RSET" => alone(rest, Command::Rset),
-            b"QUIT" => alone(rest, Command::Quit),
+            b"RCPT" => parse_rcpt(rest, local_host, smtputf8, grammar),
+            b"DATA" => require_no_arguments(rest, Command::Data),
+            b"RSET" => require_no_arguments(rest, Command::Rset),
+            b"QUIT" => require_no_arguments(rest, Command::Quit),
             b"EHLO" => parse_helo(rest, submitted).map(Command::Ehlo),
             b"HELO" => parse_helo(rest, submitted).map(Command::Helo),
             b"NOOP" => Ok(Command::Noop),
@@ -188,10 +193,10 @@ impl Command {
             b"EXPN" => Ok(Command::Expn),
             b"HELP" => Ok(Command::Help),
             // RFC 3207 section 4: "STARTTLS, with no parameters".
-            b"STARTTLS" => alone(rest, Command::StartTls),
+            b"STARTTLS" => require_no_arguments(rest, Command::StartTls),
             b"AUTH" => parse_auth(rest),
             b"GET" | b"POST" | b"PUT" | b"HEAD" | b"OPTIONS" | b"CONNECT" => {
-                Err(CommandError::Foreign)
+                Err(CommandError::OtherProtocol)
             }
             _ => Err(CommandError::Unknown),
         }
@@ -240,7 +245,7 @@ impl fmt::Display for Command {
     }
 }
 
-fn alone(rest: &str, command: Command) -> Result<Command, CommandError> {
+fn require_no_arguments(rest: &str, command: Command) -> Result<Command, CommandError> {
     match rest.is_empty() {
         true => Ok(command),
         false => Err(CommandError::BadArguments),
@@ -289,15 +294,15 @@ fn parse_mail(rest: &str, grammar: Grammar) -> Result<Command, CommandError> {
 
 fn parse_rcpt(
     rest: &str,
-    ours: &Host,
+    local_host: &Host,
     smtputf8: bool,
     grammar: Grammar,
 ) -> Result<Command, CommandError> {
     let (path, rest) = parse_path(rest, "TO:", grammar)?;
     let utf8 = smtputf8 || grammar.allows_utf8(&path);
     let mailbox =
-        Mailbox::parse_recipient(&path, utf8, ours).map_err(CommandError::BadRecipient)?;
-    parameters::of_rcpt(rest).map(|dsn| Command::Rcpt(mailbox, dsn))
+        Mailbox::parse_recipient(&path, utf8, local_host).map_err(CommandError::BadRecipient)?;
+    parameters::parse_rcpt_parameters(rest).map(|dsn| Command::Rcpt(mailbox, dsn))
 }
 
 /// What stands between the angle brackets, and what follows them. Spaces after the colon are wrong but common (RFC 5321
@@ -359,8 +364,8 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<String, CommandError> {
-        let ours = Host::parse("mx.example.org").unwrap();
-        Command::parse(line.as_bytes(), &ours, false).map(|command| command.to_string())
+        let local_host = Host::parse("mx.example.org").unwrap();
+        Command::parse(line.as_bytes(), &local_host, false).map(|command| command.to_string())
     }
 
     #[test]
@@ -406,8 +411,8 @@ mod tests {
     }
 
     #[test]
-    fn whoever_may_relay_is_understood() {
-        let ours = Host::parse("mx.example.org").unwrap();
+    fn submission_grammar_is_lenient() {
+        let local_host = Host::parse("mx.example.org").unwrap();
         for (line, printed) in [
             (&b"MAIL FROM: a@b.example"[..], "MAIL FROM:<a@b.example>"),
             (
@@ -422,23 +427,23 @@ mod tests {
             (b"EHLO Anna's PC", "EHLO Anna-s-PC"),
             (b"EHLO K\xfcche", "EHLO K-che"),
         ] {
-            let command = Command::parse_submitted(line, &ours, false);
+            let command = Command::parse_submitted(line, &local_host, false);
             assert_eq!(command.map(|c| c.to_string()).as_deref(), Ok(printed));
         }
-        let nobody = Command::parse_submitted(b"MAIL FROM: ", &ours, false);
+        let nobody = Command::parse_submitted(b"MAIL FROM: ", &local_host, false);
         assert_eq!(nobody, Err(CommandError::BadArguments));
-        let latin = Command::parse_submitted(b"RCPT TO:<j\xfcrgen@b.example>", &ours, true);
+        let latin = Command::parse_submitted(b"RCPT TO:<j\xfcrgen@b.example>", &local_host, true);
         assert_eq!(latin, Err(CommandError::BadArguments));
     }
 
     #[test]
-    fn what_does_not_parse_has_a_reason() {
+    fn invalid_commands_give_specific_errors() {
         use CommandError::*;
         for (line, error) in [
             ("", Unknown),
             ("FOO", Unknown),
             ("MAILFROM:<a@b.example>", Unknown),
-            ("GET / HTTP/1.1", Foreign),
+            ("GET / HTTP/1.1", OtherProtocol),
             ("MAIL", BadArguments),
             ("MAIL FROM:a@b.example", BadArguments),
             ("MAIL FROM:<a@b.example", BadArguments),

@@ -30,14 +30,14 @@ pub struct Decoder {
     line_bytes: usize,
     longest_line: usize,
     /// Dots are content like any other octet.
-    counted: bool,
+    for_bdat: bool,
 }
 
 impl Decoder {
     /// For content whose octets are counted (RFC 3030 section 2): line ends are checked, no dot is dropped and none ends it.
-    pub fn counted() -> Decoder {
+    pub fn for_bdat() -> Decoder {
         Decoder {
-            counted: true,
+            for_bdat: true,
             ..Decoder::default()
         }
     }
@@ -104,18 +104,18 @@ impl Decoder {
             }
         };
         loop {
-            if line_start && bytes.get(at) == Some(&b'.') && !self.counted {
+            if line_start && bytes.get(at) == Some(&b'.') && !self.for_bdat {
                 slices(start, at);
                 match (bytes.get(at + 1), bytes.get(at + 2)) {
                     (None, _) => {
                         self.tail = Tail::Dot;
                         return Self::check_crs(bytes, pairs, crs_before)
-                            .map(|()| self.taken(input));
+                            .map(|()| self.consume_all(input));
                     }
                     (Some(b'\r'), None) => {
                         self.tail = Tail::DotCr;
                         return Self::check_crs(bytes, pairs + 1, crs_before)
-                            .map(|()| self.taken(input));
+                            .map(|()| self.consume_all(input));
                     }
                     (Some(b'\r'), Some(b'\n')) => {
                         Self::check_crs(&bytes[..at], pairs, crs_before)?;
@@ -155,7 +155,7 @@ impl Decoder {
             (_, true) => Tail::LineStart,
             (_, false) => Tail::Text,
         };
-        Self::check_crs(bytes, pairs + open_cr, crs_before).map(|()| self.taken(input))
+        Self::check_crs(bytes, pairs + open_cr, crs_before).map(|()| self.consume_all(input))
     }
 
     /// Every carriage return is half of a pair, or stands at the end and waits for its line feed.
@@ -166,7 +166,7 @@ impl Decoder {
         }
     }
 
-    fn taken(&self, input: &mut Bytes) -> bool {
+    fn consume_all(&self, input: &mut Bytes) -> bool {
         input.clear();
         false
     }
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_line_ends_have_names() {
+    fn bare_cr_and_lf_give_distinct_errors() {
         for wire in ["a\n", "\n", "a\r\n.\nb", "a\r\n\n.\r\n", "a\r\n.\n"] {
             assert_eq!(both(wire).unwrap_err(), LineError::BareLf, "{wire:?}");
         }
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_line_is_known() {
+    fn tracks_longest_line() {
         for piece in 1..20 {
             let mut decoder = Decoder::default();
             // Not counting the dot that transparency put there.
@@ -306,7 +306,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn content_survives_in_any_pieces(words in proptest::collection::vec("[.a]{0,3}(\r\n)?", 0..40), out in 1..9usize, back in 1..9usize) {
+        fn content_round_trips_at_any_chunk_size(words in proptest::collection::vec("[.a]{0,3}(\r\n)?", 0..40), out in 1..9usize, back in 1..9usize) {
             let content = words.concat().into_bytes();
             let (mut encoder, mut wire) = (Encoder::default(), Vec::new());
             for piece in content.chunks(out) {
@@ -326,7 +326,7 @@ mod tests {
         }
 
         #[test]
-        fn pieces_change_neither_content_nor_verdict(words in proptest::collection::vec("[.a\r\n]{0,3}", 0..12), piece in 1..9usize) {
+        fn decoding_is_independent_of_chunking(words in proptest::collection::vec("[.a\r\n]{0,3}", 0..12), piece in 1..9usize) {
             let wire = words.concat().into_bytes();
             let whole = decode(&wire, wire.len().max(1));
             let pieces = decode(&wire, piece);

@@ -14,7 +14,7 @@ pub const CHUNKING: &str = "CHUNKING";
 /// The reply to EHLO, without the extensions that are `withheld`. RFC 2034 section 4: no enhanced codes here.
 ///
 /// MT-PRIORITY is offered to a `submitter`, and wherever AUTH is offered, because clients do not repeat EHLO after a login.
-pub(crate) fn offer(
+pub(crate) fn build_ehlo_reply(
     host: &Host,
     helo: &str,
     message_bytes_max: u64,
@@ -140,9 +140,17 @@ mod tests {
     }
 
     #[test]
-    fn what_we_offer_is_what_we_find() {
+    fn advertised_extensions_round_trip() {
         let host = Host::parse("mx.example.org").unwrap();
-        let found = Extensions::parse(&offer(&host, "c.example", 1000, false, &[], false, &[]));
+        let found = Extensions::parse(&build_ehlo_reply(
+            &host,
+            "c.example",
+            1000,
+            false,
+            &[],
+            false,
+            &[],
+        ));
         assert!(
             found.pipelining
                 && found.size
@@ -153,7 +161,7 @@ mod tests {
                 && found.chunking
         );
         assert_eq!((found.size_max, found.starttls), (Some(1000), false));
-        let found = Extensions::parse(&offer(
+        let found = Extensions::parse(&build_ehlo_reply(
             &host,
             "c.example",
             1000,
@@ -165,7 +173,7 @@ mod tests {
         assert!(found.starttls && found.enhanced_codes);
         assert_eq!(found.auth, "PLAIN LOGIN");
         let withheld = ["8BITMIME", "SIZE"];
-        let found = Extensions::parse(&offer(
+        let found = Extensions::parse(&build_ehlo_reply(
             &host,
             "c.example",
             1000,

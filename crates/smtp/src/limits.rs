@@ -25,7 +25,7 @@ pub const TEXT_LINE_BYTES_MAX: usize = 64 * 1024;
 pub const INPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// Octets of input beyond which a driver that does not heed `wants_read` loses its session.
-pub const INPUT_BYTES_ABSURD: usize = 8 * INPUT_BYTES_MAX;
+pub const INPUT_BYTES_HARD_MAX: usize = 8 * INPUT_BYTES_MAX;
 
 /// Octets of replies that are gathered before they go out.
 pub const OUTPUT_BYTES_BATCH: usize = 4096;

@@ -56,7 +56,7 @@ pub fn take_lenient(input: &mut BytesMut, max: usize) -> Result<Option<BytesMut>
 
 /// Throws away the rest of a line that was too long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Skip {
+pub struct LineSkipper {
     /// Octets thrown away.
     pub bytes: usize,
     after_cr: bool,
@@ -64,12 +64,12 @@ pub struct Skip {
     lenient: bool,
 }
 
-impl Skip {
+impl LineSkipper {
     /// `lenient`: a line feed alone ends the line too.
-    pub fn new(lenient: bool) -> Skip {
-        Skip {
+    pub fn new(lenient: bool) -> LineSkipper {
+        LineSkipper {
             lenient,
-            ..Skip::default()
+            ..LineSkipper::default()
         }
     }
 
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn a_long_line_is_skipped_to_its_real_end() {
         for pieces in [&["xx\nyy\r\nNOOP"][..], &["xx\n", "yy\r", "\nNOOP"]] {
-            let mut skip = Skip::default();
+            let mut skip = LineSkipper::default();
             let done = pieces
                 .iter()
                 .map(|p| Bytes::from_static(p.as_bytes()))

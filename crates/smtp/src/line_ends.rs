@@ -24,22 +24,22 @@ enum Line {
 
 /// What came before the next piece.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LineEnds {
+pub(crate) struct LineEndingNormalizer {
     line: Line,
     /// The line before this one ended with LF alone.
     after_lf: bool,
     /// Carriage returns at the end of the last piece, which were not given on yet; two stand for more.
-    open_crs: usize,
+    pending_crs: usize,
     /// A lone dot is a line like any other.
-    counted: bool,
+    for_bdat: bool,
 }
 
-impl LineEnds {
+impl LineEndingNormalizer {
     /// For content whose octets are counted, so that no dot ends it.
-    pub fn counted() -> LineEnds {
-        LineEnds {
-            counted: true,
-            ..LineEnds::default()
+    pub fn for_bdat() -> LineEndingNormalizer {
+        LineEndingNormalizer {
+            for_bdat: true,
+            ..LineEndingNormalizer::default()
         }
     }
 
@@ -52,8 +52,8 @@ impl LineEnds {
     }
 
     /// Undoes the end of a run. `unused` is what was left of the repaired `piece` behind a CRLF; gives those octets as they came.
-    pub fn give_back(&mut self, piece: &Bytes, unused: &[u8]) -> Bytes {
-        *self = LineEnds::default();
+    pub fn recover_unused_input(&mut self, piece: &Bytes, unused: &[u8]) -> Bytes {
+        *self = LineEndingNormalizer::default();
         // A repair neither adds a line feed nor drops one.
         let lines = memchr_iter(b'\n', unused).count();
         let end = memrchr_iter(b'\n', piece).nth(lines);
@@ -62,16 +62,16 @@ impl LineEnds {
 
     /// Whether the last line so far lacks its end.
     pub fn is_within_line(&self) -> bool {
-        self.line != Line::Empty || self.open_crs > 0
+        self.line != Line::Empty || self.pending_crs > 0
     }
 
     /// The next piece, with CRLF at the end of each line and no other carriage return.
     pub fn run(&mut self, piece: Bytes) -> Bytes {
         let harmless = !self.after_lf || self.line == Line::Text;
-        if piece.is_empty() || self.open_crs == 0 && harmless && is_canonical(&piece) {
+        if piece.is_empty() || self.pending_crs == 0 && harmless && is_canonical(&piece) {
             return self.pass(piece);
         }
-        let whole = match std::mem::take(&mut self.open_crs) {
+        let whole = match std::mem::take(&mut self.pending_crs) {
             0 => piece,
             crs => [&b"\r\r"[..crs], &piece[..]].concat().into(),
         };
@@ -80,14 +80,14 @@ impl LineEnds {
 
     fn pass(&mut self, mut piece: Bytes) -> Bytes {
         if piece.last() == Some(&b'\r') {
-            self.open_crs = 1;
+            self.pending_crs = 1;
             piece.truncate(piece.len() - 1);
         }
         let last = memchr::memrchr(b'\n', &piece);
         if last.is_some() {
             (self.line, self.after_lf) = (Line::Empty, false);
         }
-        self.goes_on(&piece[last.map_or(0, |lf| lf + 1)..]);
+        self.extend_line(&piece[last.map_or(0, |lf| lf + 1)..]);
         piece
     }
 
@@ -96,23 +96,23 @@ impl LineEnds {
         while let Some(lf) = memchr(b'\n', rest) {
             let line = &rest[..lf];
             let text = &line[..line.len() - trailing_crs(line)];
-            self.goes_on(text);
+            self.extend_line(text);
             let crlf = line.len() == text.len() + 1;
-            let refused = self.line == Line::Dot && (self.after_lf || !crlf) && !self.counted;
+            let refused = self.line == Line::Dot && (self.after_lf || !crlf) && !self.for_bdat;
             put(text, &mut out);
             out.extend_from_slice(if refused { b"\n" } else { b"\r\n" });
             (self.line, self.after_lf) = (Line::Empty, line.len() == text.len());
             rest = &rest[lf + 1..];
         }
         let text = &rest[..rest.len() - trailing_crs(rest)];
-        self.open_crs = trailing_crs(rest).min(2);
-        self.goes_on(text);
+        self.pending_crs = trailing_crs(rest).min(2);
+        self.extend_line(text);
         put(text, &mut out);
         out
     }
 
     /// The present line has this too.
-    fn goes_on(&mut self, text: &[u8]) {
+    fn extend_line(&mut self, text: &[u8]) {
         self.line = match (self.line, text) {
             (line, []) => line,
             (Line::Empty, b".") => Line::Dot,
@@ -131,10 +131,10 @@ fn put(text: &[u8], out: &mut Vec<u8>) {
         return out.extend_from_slice(text);
     }
     let mut after_cr = false;
-    for octet in text {
-        let is_cr = *octet == b'\r';
+    for byte in text {
+        let is_cr = *byte == b'\r';
         if !(is_cr && after_cr) {
-            out.push(if is_cr { b' ' } else { *octet });
+            out.push(if is_cr { b' ' } else { *byte });
         }
         after_cr = is_cr;
     }
@@ -159,9 +159,9 @@ mod tests {
 
     /// The same in whatever pieces.
     fn run(text: &str) -> String {
-        let whole = LineEnds::default().run(Bytes::copy_from_slice(text.as_bytes()));
+        let whole = LineEndingNormalizer::default().run(Bytes::copy_from_slice(text.as_bytes()));
         for size in 1..text.len() {
-            let mut ends = LineEnds::default();
+            let mut ends = LineEndingNormalizer::default();
             let pieces = text.as_bytes().chunks(size);
             let pieces: Vec<_> = pieces
                 .map(|p| ends.run(Bytes::copy_from_slice(p)))

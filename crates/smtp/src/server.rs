@@ -33,8 +33,8 @@ use mail::trace::Protocol;
 use mail::{Envelope, Mailbox, RecipientDsn, Reply};
 
 use crate::limits;
-use crate::line::{self, LineError, Skip};
-use crate::line_ends::LineEnds;
+use crate::line::{self, LineError, LineSkipper};
+use crate::line_ends::LineEndingNormalizer;
 
 mod auth;
 mod chunks;
@@ -46,20 +46,20 @@ mod verbs;
 use auth::Login;
 use chunks::Chunk;
 use content::Content;
-pub use refused::Refused;
+pub use refused::Rejection;
 pub use types::{Answer, AuthOffer, Commit, Config, MailCommand, Output, Question, StartTls};
 
 /// One SMTP session with a client.
 pub struct Session {
     config: Arc<Config>,
-    state: State,
+    state: ServerState,
     /// The latest instant that was told.
     now: Instant,
     /// Since when a command is waited for.
     waiting_since: Instant,
     /// As it came: line ends are repaired when it is taken.
     input: Bytes,
-    skip: Option<Skip>,
+    skip: Option<LineSkipper>,
     /// Replies that go out together.
     replies: Vec<u8>,
     pending: VecDeque<Output>,
@@ -70,7 +70,7 @@ pub struct Session {
     between_chunks: Option<Box<Content>>,
     counts: Counts,
     /// For the driver's log.
-    refused: Vec<Refused>,
+    refused: Vec<Rejection>,
     /// The connection is secured by TLS.
     tls: bool,
     /// The client has logged in.
@@ -81,7 +81,7 @@ pub struct Session {
     /// See [`Session::trust`].
     trusted: bool,
     /// The client is trusted, has logged in, or is expected to.
-    submitter: Option<LineEnds>,
+    submitter: Option<LineEndingNormalizer>,
 }
 
 /// Input and replies may hold a password.
@@ -94,7 +94,7 @@ impl fmt::Debug for Session {
 }
 
 #[derive(Debug)]
-enum State {
+enum ServerState {
     /// The greeting is being decided.
     Connecting,
     /// The greeting was a refusal: the client may only quit (RFC 5321 3.1).
@@ -102,7 +102,7 @@ enum State {
     /// A command is waited for.
     Command,
     /// A question on a command is open.
-    Asking(Asked),
+    AwaitingDecision(PendingCommand),
     /// The client is to answer a challenge.
     LoggingIn(Box<Login>),
     /// Content comes in.
@@ -116,7 +116,7 @@ enum State {
 }
 
 #[derive(Debug)]
-enum Asked {
+enum PendingCommand {
     Login(Box<Login>),
     Mail(MailCommand),
     Rcpt(Mailbox, RecipientDsn),
@@ -144,7 +144,7 @@ impl Session {
     pub fn new(config: Arc<Config>, now: Instant) -> Session {
         Session {
             config,
-            state: State::Connecting,
+            state: ServerState::Connecting,
             now,
             waiting_since: now,
             input: Bytes::new(),
@@ -184,14 +184,14 @@ impl Session {
     /// trusted client. Display names in paths, and MAIL without HELO, are still refused.
     pub fn expect_login(&mut self) {
         self.lenient = true;
-        self.submits();
+        self.enable_line_normalization();
     }
 
     fn may_relay(&self) -> bool {
         self.trusted || self.authenticated
     }
 
-    fn submits(&mut self) {
+    fn enable_line_normalization(&mut self) {
         self.submitter.get_or_insert_default();
     }
 
@@ -204,12 +204,12 @@ impl Session {
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
         match &mut self.state {
-            State::Closed | State::Securing => return,
-            State::Content(content) => content.heard(now),
+            ServerState::Closed | ServerState::Securing => return,
+            ServerState::Content(content) => content.heard(now),
             _ => {}
         }
         line::append(&mut self.input, bytes);
-        if self.input.len() > limits::INPUT_BYTES_ABSURD && self.is_asking() {
+        if self.input.len() > limits::INPUT_BYTES_HARD_MAX && self.awaits_answer() {
             self.refuse_and_close(Reply::too_many_commands());
         }
     }
@@ -221,23 +221,23 @@ impl Session {
             self.shutting_down = true;
             return;
         }
-        if !self.is_asking() {
+        if !self.awaits_answer() {
             return;
         }
         if answer == Answer::CloseSilently {
             self.replies.clear();
-            if let State::Committing = self.state {
+            if let ServerState::Committing = self.state {
                 // Whether it was committed is not known: there is nothing to forget.
                 self.envelope = None;
             }
             return self.close();
         }
         self.waiting_since = now;
-        match std::mem::replace(&mut self.state, State::Command) {
-            State::Connecting => self.greet(answer),
-            State::Asking(asked) => self.decided(asked, answer),
-            State::Committing => self.commit_answered(answer),
-            State::Securing => self.secured(answer),
+        match std::mem::replace(&mut self.state, ServerState::Command) {
+            ServerState::Connecting => self.greet(answer),
+            ServerState::AwaitingDecision(command) => self.handle_decision(command, answer),
+            ServerState::Committing => self.commit_answered(answer),
+            ServerState::Securing => self.secured(answer),
             other => self.state = other,
         }
     }
@@ -247,16 +247,16 @@ impl Session {
         self.now = now;
         match &self.state {
             // It had nothing to send: nothing is refused.
-            State::Command | State::Rejected | State::LoggingIn(_)
+            ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_)
                 if now >= self.waiting_since + self.config.timeout =>
             {
-                self.say_and_close(Reply::timeout());
+                self.reply_and_close(Reply::timeout());
             }
-            State::Command if self.next_chunk_due().is_some_and(|due| now >= due) => {
+            ServerState::Command if self.next_chunk_due().is_some_and(|due| now >= due) => {
                 self.refuse_and_close(Reply::too_slow());
             }
-            State::Content(content) => {
-                if let Some(reply) = content.overdue(now, &self.config) {
+            ServerState::Content(content) => {
+                if let Some(reply) = content.timeout_reply(now, &self.config) {
                     self.refuse_and_close(reply);
                 }
             }
@@ -279,7 +279,7 @@ impl Session {
         self.flush();
         match (self.pending.pop_front(), &self.state) {
             (Some(output), _) => output,
-            (None, State::Closed) => Output::Close,
+            (None, ServerState::Closed) => Output::Close,
             (None, _) => Output::Wait(self.deadline()),
         }
     }
@@ -287,10 +287,16 @@ impl Session {
     /// Whether the driver should read from the connection now.
     pub fn wants_read(&self) -> bool {
         match self.state {
-            State::Command | State::Rejected | State::LoggingIn(_) | State::Content(_) => true,
+            ServerState::Command
+            | ServerState::Rejected
+            | ServerState::LoggingIn(_)
+            | ServerState::Content(_) => true,
             // To catch early talkers one octet is enough.
-            State::Connecting => self.config.refuse_early_talkers && self.input.is_empty(),
-            State::Asking(_) | State::Committing | State::Securing | State::Closed => false,
+            ServerState::Connecting => self.config.refuse_early_talkers && self.input.is_empty(),
+            ServerState::AwaitingDecision(_)
+            | ServerState::Committing
+            | ServerState::Securing
+            | ServerState::Closed => false,
         }
     }
 
@@ -312,24 +318,27 @@ impl Session {
         }
     }
 
-    fn is_asking(&self) -> bool {
+    fn awaits_answer(&self) -> bool {
         matches!(
             self.state,
-            State::Connecting | State::Asking(_) | State::Committing | State::Securing
+            ServerState::Connecting
+                | ServerState::AwaitingDecision(_)
+                | ServerState::Committing
+                | ServerState::Securing
         )
     }
 
     /// One command, or what there is of content. False: nothing can be done before input or an answer.
     fn step(&mut self) -> bool {
         match &mut self.state {
-            State::Command | State::Rejected | State::LoggingIn(_) => {
+            ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_) => {
                 if self.shutting_down && !self.awaits_chunk() {
-                    self.say_and_close(Reply::shutting_down());
+                    self.reply_and_close(Reply::shutting_down());
                     return true;
                 }
                 self.step_command()
             }
-            State::Content(_) => !self.input.is_empty() && self.step_content(),
+            ServerState::Content(_) => !self.input.is_empty() && self.step_content(),
             _ => false,
         }
     }
@@ -337,11 +346,11 @@ impl Session {
     fn step_command(&mut self) -> bool {
         if let Some(skip) = &mut self.skip {
             if !skip.run(&mut self.input) {
-                let absurd = skip.bytes > limits::SKIPPED_LINE_BYTES_MAX;
-                if absurd {
+                let over_limit = skip.bytes > limits::SKIPPED_LINE_BYTES_MAX;
+                if over_limit {
                     self.refuse_and_close(Reply::too_many_errors());
                 }
-                return absurd;
+                return over_limit;
             }
             self.skip = None;
             self.waiting_since = self.now;
@@ -357,8 +366,8 @@ impl Session {
             Ok(None) => return false,
             Ok(Some(line)) => {
                 self.waiting_since = self.now;
-                match std::mem::replace(&mut self.state, State::Command) {
-                    State::LoggingIn(login) => self.response(login, &line),
+                match std::mem::replace(&mut self.state, ServerState::Command) {
+                    ServerState::LoggingIn(login) => self.response(login, &line),
                     state => {
                         self.state = state;
                         self.command(&line);
@@ -369,10 +378,10 @@ impl Session {
                 self.refuse_and_close(Reply::bad_chunk())
             }
             Err(LineError::TooLong) => {
-                if let State::LoggingIn(_) = self.state {
-                    self.state = State::Command;
+                if let ServerState::LoggingIn(_) = self.state {
+                    self.state = ServerState::Command;
                 }
-                self.skip = Some(Skip::new(self.submitter.is_some()));
+                self.skip = Some(LineSkipper::new(self.submitter.is_some()));
             }
             Err(LineError::BareCr | LineError::BareLf) => {
                 self.refuse_and_close(Reply::bare_line_ending())
@@ -384,43 +393,43 @@ impl Session {
     fn greet(&mut self, answer: Answer) {
         let early = !self.input.is_empty() && self.config.refuse_early_talkers;
         match answer {
-            Answer::Refuse(reply) if reply.closes() => self.say_and_close(reply),
+            Answer::Refuse(reply) if reply.closes_connection() => self.reply_and_close(reply),
             Answer::Refuse(reply) => {
-                self.say(&reply);
-                self.state = State::Rejected;
+                self.queue_reply(&reply);
+                self.state = ServerState::Rejected;
             }
             _ if early => self.refuse_and_close(Reply::early_talker()),
             // Nobody is greeted only to be sent away.
             _ if self.shutting_down => {}
-            Answer::Accept => self.say(&Reply::new(
+            Answer::Accept => self.queue_reply(&Reply::new(
                 220,
                 None,
                 format!("{} ESMTP", self.config.host),
             )),
-            _ => self.say_and_close(Reply::shutting_down()),
+            _ => self.reply_and_close(Reply::shutting_down()),
         }
     }
 
-    fn say(&mut self, reply: &Reply) {
+    fn queue_reply(&mut self, reply: &Reply) {
         reply.write_to(&mut self.replies);
     }
 
     /// A refusal by the session's own rules.
     fn refuse(&mut self, reply: Reply) {
-        self.note(&reply);
-        self.answer_refusal(reply);
+        self.record_rejection(&reply);
+        self.send_rejection(reply);
     }
 
     /// A refusal. One for good counts as the client's error; too many of them end the session.
-    fn answer_refusal(&mut self, reply: Reply) {
-        if reply.closes() {
-            return self.say_and_close(reply);
+    fn send_rejection(&mut self, reply: Reply) {
+        if reply.closes_connection() {
+            return self.reply_and_close(reply);
         }
         // What was refused between two chunks may be content whose size was miscounted: no later chunk completes that message.
         if self.between_chunks.is_some() {
-            self.forget();
+            self.abort_transaction();
         }
-        self.say(&reply);
+        self.queue_reply(&reply);
         if reply.is_permanent() {
             self.count_error();
         }
@@ -434,23 +443,23 @@ impl Session {
     }
 
     fn refuse_and_close(&mut self, reply: Reply) {
-        self.note(&reply);
-        self.say_and_close(reply);
+        self.record_rejection(&reply);
+        self.reply_and_close(reply);
     }
 
-    fn say_and_close(&mut self, reply: Reply) {
-        self.say(&reply);
+    fn reply_and_close(&mut self, reply: Reply) {
+        self.queue_reply(&reply);
         self.close();
     }
 
     fn close(&mut self) {
-        self.forget();
+        self.abort_transaction();
         self.input.clear();
-        self.state = State::Closed;
+        self.state = ServerState::Closed;
     }
 
     /// Ends the transaction without a commit, if there is one.
-    fn forget(&mut self) {
+    fn abort_transaction(&mut self) {
         self.between_chunks = None;
         if self.envelope.take().is_some() {
             self.pending.push_back(Output::Forget);
@@ -466,8 +475,8 @@ impl Session {
 
     fn deadline(&self) -> Instant {
         match &self.state {
-            State::Content(content) => content.deadline(&self.config),
-            State::Command | State::Rejected | State::LoggingIn(_) => {
+            ServerState::Content(content) => content.deadline(&self.config),
+            ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_) => {
                 let silent = self.waiting_since + self.config.timeout;
                 self.next_chunk_due().map_or(silent, |due| due.min(silent))
             }

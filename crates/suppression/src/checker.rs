@@ -17,9 +17,9 @@ use crate::mirror::{Mirror, Presence};
 /// five seconds to fail, and only then is the new leader asked.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause after a watch ended, so that a leader that ends each one at once is not flooded.
-const REWATCH_PAUSE: Duration = Duration::from_millis(100);
+const WATCH_RESTART_DELAY: Duration = Duration::from_millis(100);
 /// The pause after a watch was refused, which only an administrator can change.
-const REFUSED_PAUSE: Duration = Duration::from_secs(30);
+const REJECTED_WATCH_DELAY: Duration = Duration::from_secs(30);
 
 /// A recipient that the queue has to be asked about.
 pub struct Lookup {
@@ -38,7 +38,7 @@ struct Candidate {
 /// `(shard, hash)` of each lookup that found no entry. Used to detect entries that are added
 /// while the message waits.
 #[derive(Default, Debug)]
-pub struct Unlisted(Vec<(u32, u32)>);
+pub struct ScreenedKeys(Vec<(u32, u32)>);
 
 /// Whether a recipient gets mail.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,7 +92,7 @@ impl Checker {
 
     /// Decides from memory. `None`: the recipient gets mail.
     pub fn screen(&self, tenant: &str, address: &str) -> Option<Lookup> {
-        self.screen_into(tenant, address, &mut Unlisted::default())
+        self.screen_into(tenant, address, &mut ScreenedKeys::default())
     }
 
     /// Like [`Checker::screen`], and records the recipient for [`Checker::is_listed_since`].
@@ -100,7 +100,7 @@ impl Checker {
         &self,
         tenant: &str,
         address: &str,
-        unlisted: &mut Unlisted,
+        unlisted: &mut ScreenedKeys,
     ) -> Option<Lookup> {
         if !self.records.available() {
             return None;
@@ -130,7 +130,7 @@ impl Checker {
     }
 
     /// Whether one of the recipients may have been added to the list since it was screened.
-    pub fn is_listed_since(&self, unlisted: &Unlisted) -> bool {
+    pub fn is_listed_since(&self, unlisted: &ScreenedKeys) -> bool {
         let mut keys = unlisted.0.iter();
         keys.any(|&(shard, hash)| self.with_mirror(shard, |mirror| mirror.contains(hash)))
     }
@@ -179,13 +179,13 @@ impl Checker {
                 Err(error) => {
                     tracing::warn!(shard, %error, "cannot watch the suppression list; the queue is asked about each recipient");
                     self.with_mirror(shard, Mirror::begin_load);
-                    tokio::time::sleep(REFUSED_PAUSE).await;
+                    tokio::time::sleep(REJECTED_WATCH_DELAY).await;
                     continue;
                 }
             };
             self.with_mirror(shard, Mirror::disconnect);
             tracing::debug!(shard, %error, "restarting the watch on the suppression list");
-            tokio::time::sleep(REWATCH_PAUSE).await;
+            tokio::time::sleep(WATCH_RESTART_DELAY).await;
         }
     }
 

@@ -11,9 +11,9 @@ use unicode_normalization::UnicodeNormalization;
 /// Milliseconds in a day.
 pub const DAY_MS: u64 = 86_400_000;
 /// Octets of a note or an actor: as many as the queue keeps of a reply. Both fit into one record.
-pub const TEXT_OCTETS_MAX: usize = 512;
+pub const TEXT_BYTES_MAX: usize = 512;
 /// Octets of a tenant's name: the longest name in Kubernetes.
-const TENANT_OCTETS_MAX: usize = 253;
+const TENANT_BYTES_MAX: usize = 253;
 /// The keys of all entries start with this.
 pub(crate) const PREFIX: &str = "suppression/";
 /// The actor of automatic entries.
@@ -78,7 +78,7 @@ pub struct Entry {
 
 /// The value of an entry's record.
 #[derive(Clone, PartialEq, Message)]
-struct Stored {
+struct StoredEntry {
     #[prost(uint32, tag = "1")]
     cause: u32,
     #[prost(string, optional, tag = "2")]
@@ -140,7 +140,7 @@ impl Entry {
     }
 
     pub(crate) fn to_write(&self, expected: Option<u64>) -> v1::RecordWrite {
-        let stored = Stored {
+        let stored = StoredEntry {
             cause: self.cause as u32,
             event: self.event.map(|id| id.to_string()),
             actor: self.actor.clone(),
@@ -159,7 +159,7 @@ impl Entry {
     pub(crate) fn from_record(record: &v1::Record) -> Entry {
         let name = String::from_utf8_lossy(record.key.get(PREFIX.len()..).unwrap_or_default());
         let (tenant, address) = name.split_once('/').unwrap_or_default();
-        let stored = Stored::decode(&record.value[..]).unwrap_or_default();
+        let stored = StoredEntry::decode(&record.value[..]).unwrap_or_default();
         let cause = Cause::ALL
             .into_iter()
             .find(|cause| *cause as u32 == stored.cause);
@@ -227,7 +227,7 @@ pub fn normalize_address(text: &str) -> Result<String, String> {
 pub fn normalize_tenant(text: &str) -> Result<String, String> {
     let name = text.trim();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    if name.is_empty() || name.len() > TENANT_OCTETS_MAX || !name.chars().all(is_allowed) {
+    if name.is_empty() || name.len() > TENANT_BYTES_MAX || !name.chars().all(is_allowed) {
         return Err(format!(
             "{:?} is not a tenant; give the namespace of the RelayDomain that sends the mail",
             clean_text(name)
@@ -236,7 +236,7 @@ pub fn normalize_tenant(text: &str) -> Result<String, String> {
     Ok(name.to_ascii_lowercase())
 }
 
-/// One line without control characters, cut to [`TEXT_OCTETS_MAX`].
+/// One line without control characters, cut to [`TEXT_BYTES_MAX`].
 pub fn clean_text(text: &str) -> String {
     let blank = |c: char| {
         if c.is_control() || c.is_whitespace() {
@@ -246,7 +246,7 @@ pub fn clean_text(text: &str) -> String {
         }
     };
     let line: String = text.nfc().map(blank).collect();
-    line[..line.floor_char_boundary(TEXT_OCTETS_MAX)]
+    line[..line.floor_char_boundary(TEXT_BYTES_MAX)]
         .trim()
         .to_owned()
 }
@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_spellings_of_an_address_are_one() {
+    fn address_variants_normalize_to_one_form() {
         for text in [
             "JÖRG@Bücher.example",
             " <jo\u{308}rg@XN--BCHER-KVA.example.>\u{a0}",
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_entry_that_a_person_made_covers_a_domain() {
+    fn only_manual_entries_cover_a_domain() {
         let entry = |address: &str, actor: &str| Entry {
             address: normalize_address(address).unwrap(),
             actor: actor.into(),

@@ -15,9 +15,9 @@ mod mirror;
 mod rule;
 mod table;
 
-pub use checker::{Checker, Lookup, Status, Unlisted};
+pub use checker::{Checker, Lookup, ScreenedKeys, Status};
 pub use entry::{
-    Cause, DAY_MS, Entry, RULE_ACTOR, TEXT_OCTETS_MAX, automatic_address, clean_text, format_time,
+    Cause, DAY_MS, Entry, RULE_ACTOR, TEXT_BYTES_MAX, automatic_address, clean_text, format_time,
     normalize_address, normalize_tenant,
 };
 pub use rule::rule_covers;

@@ -4,13 +4,13 @@ use std::collections::HashSet;
 
 /// A multiset: when two keys share a hash, removing one must leave the other.
 #[derive(Default)]
-struct Hashes {
+struct HashMultiset {
     distinct: HashSet<u32>,
     /// Sorted. A million keys have about a hundred collisions.
     repeats: Vec<u32>,
 }
 
-impl Hashes {
+impl HashMultiset {
     fn insert(&mut self, hash: u32) {
         if !self.distinct.insert(hash) {
             let at = self.repeats.partition_point(|other| *other < hash);
@@ -40,15 +40,15 @@ pub(crate) enum Presence {
 
 #[derive(Default)]
 pub(crate) struct Mirror {
-    complete: Option<Hashes>,
+    complete: Option<HashMultiset>,
     /// The next copy, while it arrives.
-    loading: Option<Hashes>,
+    loading: Option<HashMultiset>,
 }
 
 impl Mirror {
     /// The shard has a leader, which may know entries that this copy lacks.
     pub(crate) fn begin_load(&mut self) {
-        self.loading = Some(Hashes::default());
+        self.loading = Some(HashMultiset::default());
     }
 
     /// The leader is gone. Nobody can add an entry until there is another one, so the last complete copy holds, together with
@@ -76,7 +76,7 @@ impl Mirror {
     }
 
     pub(crate) fn presence(&self, hash: u32) -> Presence {
-        let lacks = |hashes: &Hashes| !hashes.distinct.contains(&hash);
+        let lacks = |hashes: &HashMultiset| !hashes.distinct.contains(&hash);
         match (&self.complete, &self.loading) {
             (Some(complete), None) if lacks(complete) => Presence::Absent,
             (Some(complete), Some(partial)) if lacks(complete) && lacks(partial) => {
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_trusted_only_as_far_as_it_is_complete() {
+    fn only_a_complete_copy_rules_keys_out() {
         let seen = |mirror: &Mirror| [1, 2, 3].map(|hash| mirror.presence(hash));
         let mut mirror = Mirror::default();
         mirror.begin_load();

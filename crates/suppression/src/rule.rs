@@ -2,7 +2,7 @@
 
 use events::{Detail, Event, Kind, Reason};
 use mail::Mailbox;
-use resource::{Catalog, Reach, SuppressionSettings};
+use resource::{Catalog, RecipientDisposition, SuppressionSettings};
 
 use crate::entry::{
     Cause, DAY_MS, Entry, RULE_ACTOR, automatic_address, clean_text, normalize_tenant,
@@ -10,22 +10,22 @@ use crate::entry::{
 
 /// The least time between two refusals that count as two days, ms. It exceeds an outage of some hours in which a provider refuses
 /// valid addresses, and is short enough for daily mail that leaves a little earlier than the day before.
-const REFUSALS_APART_MS: u64 = 20 * 3_600_000;
+const REJECTION_GAP_MIN_MS: u64 = 20 * 3_600_000;
 /// How long a first refusal is remembered, ms: long enough for monthly mail.
-pub(crate) const REFUSAL_KEPT_MS: u64 = 35 * DAY_MS;
+pub(crate) const REJECTION_TTL_MS: u64 = 35 * DAY_MS;
 
 /// A first refusal, as it is stored.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Refusal {
+pub(crate) struct FirstRejection {
     #[prost(uint64, tag = "1")]
     pub(crate) time_ms: u64,
     #[prost(string, tag = "2")]
     message: String,
 }
 
-impl Refusal {
-    pub(crate) fn of(event: &Event) -> Refusal {
-        Refusal {
+impl FirstRejection {
+    pub(crate) fn from_event(event: &Event) -> FirstRejection {
+        FirstRejection {
             time_ms: event.time_ms,
             message: event.message.to_string(),
         }
@@ -36,7 +36,7 @@ impl Refusal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Decision {
     Ignore,
-    RememberRefusal,
+    RecordRejection,
     Suppress,
 }
 
@@ -45,7 +45,7 @@ pub(crate) enum Decision {
 pub fn rule_covers(catalog: &Catalog, recipient: &str) -> bool {
     Mailbox::parse(recipient, true).is_ok_and(|mailbox| {
         catalog.inbound(mailbox.destination().as_str()).is_none()
-            && catalog.reach(&mailbox) == Reach::Open
+            && catalog.recipient_disposition(&mailbox) == RecipientDisposition::Open
     })
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn candidate(event: &Event, settings: SuppressionSettings) -> Option<
             Cause::Bounce,
             format!("{} {}", report.reporter, report.text),
         ),
-        (Kind::Complained, Detail::Feedback(report)) if is_objection(&report.status) => (
+        (Kind::Complained, Detail::Feedback(report)) if is_complaint_type(&report.status) => (
             Cause::Complaint,
             format!("{} {}", report.reporter, report.status),
         ),
@@ -88,7 +88,7 @@ pub(crate) fn candidate(event: &Event, settings: SuppressionSettings) -> Option<
     })
 }
 
-fn is_objection(feedback_type: &str) -> bool {
+fn is_complaint_type(feedback_type: &str) -> bool {
     !["not-spam", "auth-failure"]
         .iter()
         .any(|other| feedback_type.eq_ignore_ascii_case(other))
@@ -99,7 +99,7 @@ pub(crate) fn decide(
     event: &Event,
     candidate: &Entry,
     existing: Option<&Entry>,
-    first: Option<&Refusal>,
+    first: Option<&FirstRejection>,
 ) -> Decision {
     if existing.is_some_and(|existing| !candidate.outlasts(existing)) {
         return Decision::Ignore;
@@ -111,13 +111,13 @@ pub(crate) fn decide(
     if existing.is_some_and(|existing| existing.cause == Cause::Bounce) {
         return Decision::Ignore;
     }
-    let Some(first) = first.filter(|first| event.time_ms < first.time_ms + REFUSAL_KEPT_MS) else {
-        return Decision::RememberRefusal;
+    let Some(first) = first.filter(|first| event.time_ms < first.time_ms + REJECTION_TTL_MS) else {
+        return Decision::RecordRejection;
     };
     let is_other_day = event.time_ms / DAY_MS != first.time_ms / DAY_MS
-        && event.time_ms.abs_diff(first.time_ms) >= REFUSALS_APART_MS;
+        && event.time_ms.abs_diff(first.time_ms) >= REJECTION_GAP_MIN_MS;
     // The same report may arrive again a day later.
-    if is_other_day && Refusal::of(event).message != first.message {
+    if is_other_day && FirstRejection::from_event(event).message != first.message {
         Decision::Suppress
     } else {
         Decision::Ignore
@@ -128,7 +128,7 @@ pub(crate) fn decide(
 mod tests {
     use events::{Attempt, Feedback};
 
-    use super::Decision::{Ignore, RememberRefusal, Suppress};
+    use super::Decision::{Ignore, RecordRejection, Suppress};
     use super::*;
 
     const ON: SuppressionSettings = SuppressionSettings {
@@ -172,15 +172,15 @@ mod tests {
     }
 
     fn outcome(event: &Event, existing: Option<&Entry>, first_hour: Option<u64>) -> Decision {
-        let first = first_hour.map(|hour| Refusal::of(&bounce(hour)));
+        let first = first_hour.map(|hour| FirstRejection::from_event(&bounce(hour)));
         candidate(event, ON).map_or(Ignore, |entry| {
             decide(event, &entry, existing, first.as_ref())
         })
     }
 
     #[test]
-    fn only_refusals_on_two_days_suppress() {
-        assert_eq!(outcome(&bounce(9), None, None), RememberRefusal);
+    fn suppression_requires_rejections_on_two_days() {
+        assert_eq!(outcome(&bounce(9), None, None), RecordRejection);
         for (first, second, expected) in [
             (9, 9, Ignore),
             (23, 24, Ignore),
@@ -188,7 +188,7 @@ mod tests {
             (9, 28, Ignore),
             (9, 29, Suppress),
             (33, 9, Suppress),
-            (0, 35 * 24, RememberRefusal),
+            (0, 35 * 24, RecordRejection),
         ] {
             assert_eq!(
                 outcome(&bounce(second), None, Some(first)),

@@ -6,19 +6,19 @@ use bytes::Bytes;
 use events::Event;
 use futures::future::try_join_all;
 use prost::Message;
-use proto::client::{RECORD_WRITE_OCTETS_MAX, RECORD_WRITES_MAX, RecordsClient, Written};
+use proto::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RecordsClient, WriteOutcome};
 use proto::{CallError, QueueClient, v1};
 use resource::SuppressionSettings;
 
 use crate::entry::{Entry, PREFIX, domain_pattern, key};
-use crate::rule::{self, Decision, REFUSAL_KEPT_MS, Refusal};
+use crate::rule::{self, Decision, FirstRejection, REJECTION_TTL_MS};
 
 /// Tries of a conditional write. Each conflict means that another writer succeeded, so few are needed.
 const WRITE_TRIES: usize = 8;
 /// Records that one call lists: some hundred KiB.
 const PAGE_RECORDS: u32 = 2_000;
 /// Shards that an import writes to at the same time. Mail waits behind the batches in flight.
-const SHARDS_AT_ONCE: usize = 4;
+const SHARD_CONCURRENCY: usize = 4;
 
 /// The lists of all tenants. Tenants and addresses must be normalized.
 pub struct Table {
@@ -142,7 +142,7 @@ impl Table {
         }
         let by_shard: Vec<_> = by_shard.into_iter().collect();
         let mut written = 0;
-        for shards in by_shard.chunks(SHARDS_AT_ONCE) {
+        for shards in by_shard.chunks(SHARD_CONCURRENCY) {
             let each = shards
                 .iter()
                 .map(|(shard, entries)| self.merge_shard(*shard, entries));
@@ -176,12 +176,12 @@ impl Table {
             }
             let count = writes.len();
             if count == 0
-                || self.records.write(shard, writes, Vec::new()).await? != Written::Conflict
+                || self.records.write(shard, writes, Vec::new()).await? != WriteOutcome::Conflict
             {
                 return Ok(count);
             }
         }
-        Err(contended())
+        Err(contention_error())
     }
 }
 
@@ -199,10 +199,10 @@ fn merge_pages(pages: Vec<Vec<v1::Record>>, per_shard: usize) -> (Vec<Entry>, bo
 
 /// How many of the first entries fit into one write; at least one.
 fn batch_length(entries: &[&Entry]) -> usize {
-    let mut octets = 0;
+    let mut bytes = 0;
     let fitting = entries.iter().take(RECORD_WRITES_MAX).take_while(|entry| {
-        octets += entry.to_write(None).encoded_len();
-        octets <= RECORD_WRITE_OCTETS_MAX
+        bytes += entry.to_write(None).encoded_len();
+        bytes <= RECORD_WRITE_BYTES_MAX
     });
     fitting.count().max(1)
 }
@@ -230,7 +230,7 @@ pub async fn record_feedback(
             .await?;
         let (old_entry, old_refusal) = (found[0].as_ref(), found[1].as_ref());
         let existing = old_entry.map(Entry::from_record);
-        let first = old_refusal.and_then(|record| Refusal::decode(&record.value[..]).ok());
+        let first = old_refusal.and_then(|record| FirstRejection::decode(&record.value[..]).ok());
         let delete_refusal = v1::RecordWrite {
             key: refusal_key.clone(),
             expected: Some(revision(old_refusal)),
@@ -238,25 +238,27 @@ pub async fn record_feedback(
         };
         let writes = match rule::decide(event, &entry, existing.as_ref(), first.as_ref()) {
             Decision::Ignore => return Ok(()),
-            Decision::RememberRefusal => vec![v1::RecordWrite {
-                value: Some(Bytes::from(Refusal::of(event).encode_to_vec())),
-                expires_ms: event.time_ms + REFUSAL_KEPT_MS,
+            Decision::RecordRejection => vec![v1::RecordWrite {
+                value: Some(Bytes::from(
+                    FirstRejection::from_event(event).encode_to_vec(),
+                )),
+                expires_ms: event.time_ms + REJECTION_TTL_MS,
                 ..delete_refusal
             }],
             Decision::Suppress => vec![entry.to_write(Some(revision(old_entry))), delete_refusal],
         };
-        if records.write(shard, writes, Vec::new()).await? != Written::Conflict {
+        if records.write(shard, writes, Vec::new()).await? != WriteOutcome::Conflict {
             return Ok(());
         }
     }
-    Err(contended())
+    Err(contention_error())
 }
 
 fn revision(record: Option<&v1::Record>) -> u64 {
     record.map_or(0, |record| record.revision)
 }
 
-fn contended() -> CallError {
+fn contention_error() -> CallError {
     CallError::Declined {
         text: "another writer keeps changing the same entries of the suppression list; try again"
             .to_owned(),
@@ -287,10 +289,10 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_keeps_both_limits_of_a_write() {
+    fn batch_respects_count_and_size_limits() {
         let mut entry = Entry::default();
         assert_eq!(batch_length(&[&entry; 1500]), RECORD_WRITES_MAX);
         entry.note = "x".repeat(512);
-        assert!((300..RECORD_WRITE_OCTETS_MAX / 512).contains(&batch_length(&[&entry; 1500])));
+        assert!((300..RECORD_WRITE_BYTES_MAX / 512).contains(&batch_length(&[&entry; 1500])));
     }
 }

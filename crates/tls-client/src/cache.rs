@@ -51,7 +51,7 @@ impl ClientCache {
             cached.clear();
         }
         let all = bundles.iter().flat_map(|bundle| bundle.iter());
-        let certificates = all.filter_map(|der| Certificate::of(der));
+        let certificates = all.filter_map(|der| Certificate::from_der(der));
         let clients = self.base.extended(certificates.collect());
         cached.insert(bundles.to_vec(), clients.clone());
         clients

@@ -24,7 +24,7 @@ use rustls::crypto::aws_lc_rs;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 pub use cache::{ClientCache, MissingCa};
-pub use untrusted::Untrusted;
+pub use untrusted::CertificateRejection;
 use verifier::{AnyCertificate, Verifier};
 
 /// The configured CAs cannot be used.
@@ -42,10 +42,10 @@ pub enum CaError {
 #[derive(Clone)]
 pub struct TlsClients {
     /// Accepts any certificate.
-    pub any: Arc<ClientConfig>,
+    pub unverified: Arc<ClientConfig>,
     /// Accepts only trusted certificates for the host's name.
-    pub known: Arc<ClientConfig>,
-    /// The verifier of `known`.
+    pub verified: Arc<ClientConfig>,
+    /// The verifier of `verified`.
     verifier: Arc<Verifier>,
 }
 
@@ -73,8 +73,8 @@ impl TlsClients {
         };
         let verifier = Arc::new(Verifier::new(more, algorithms));
         Ok(TlsClients {
-            any: config(Arc::new(AnyCertificate(algorithms))),
-            known: config(verifier.clone()),
+            unverified: config(Arc::new(AnyCertificate(algorithms))),
+            verified: config(verifier.clone()),
             verifier,
         })
     }
@@ -83,17 +83,17 @@ impl TlsClients {
     /// session cache of its own.
     fn extended(&self, more: Vec<Certificate>) -> TlsClients {
         let verifier = Arc::new(self.verifier.extended(more));
-        let mut known = ClientConfig::clone(&self.known);
+        let mut known = ClientConfig::clone(&self.verified);
         known.dangerous().set_certificate_verifier(verifier.clone());
         known.resumption = rustls::client::Resumption::default();
         TlsClients {
-            any: self.any.clone(),
-            known: Arc::new(known),
+            unverified: self.unverified.clone(),
+            verified: Arc::new(known),
             verifier,
         }
     }
 
-    /// Whether `known` would accept this chain now. The server's own certificate comes first.
+    /// Whether `verified` would accept this chain now. The server's own certificate comes first.
     pub fn trusts(&self, chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> bool {
         chain.split_first().is_some_and(|(own, others)| {
             self.verifier

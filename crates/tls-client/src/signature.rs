@@ -49,6 +49,6 @@ fn public_key(der: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'stati
     if let Ok(parsed) = ParsedCertificate::try_from(der) {
         return Ok(parsed.subject_public_key_info());
     }
-    let certificate = Certificate::of(der).ok_or(CertificateError::BadEncoding)?;
+    let certificate = Certificate::from_der(der).ok_or(CertificateError::BadEncoding)?;
     Ok(certificate.public_key.into())
 }

@@ -21,7 +21,12 @@ pub(crate) static SYSTEM: LazyLock<Store> = LazyLock::new(|| {
     for error in &found.errors {
         tracing::warn!(%error, "cannot read part of the system's trust store");
     }
-    Store::new(found.certs.iter().filter_map(|der| Certificate::of(der)))
+    Store::new(
+        found
+            .certs
+            .iter()
+            .filter_map(|der| Certificate::from_der(der)),
+    )
 });
 
 #[derive(Debug)]

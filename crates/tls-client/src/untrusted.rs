@@ -7,7 +7,7 @@ use rustls::{CertificateError, Error, OtherError};
 
 /// Why a server's certificate was refused.
 #[derive(Debug, thiserror::Error)]
-pub enum Untrusted {
+pub enum CertificateRejection {
     /// It expired this many days ago.
     #[error("its certificate expired {0} day(s) ago")]
     Expired(i64),
@@ -33,9 +33,9 @@ pub enum Untrusted {
     Invalid(Error),
 }
 
-impl Untrusted {
+impl CertificateRejection {
     /// The cause of a failed handshake, if the verifier refused the certificate.
-    pub fn of(error: &io::Error) -> Option<&Untrusted> {
+    pub fn from_io_error(error: &io::Error) -> Option<&CertificateRejection> {
         match error.get_ref()?.downcast_ref::<Error>()? {
             Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
             _ => None,
@@ -51,16 +51,16 @@ impl Untrusted {
             )
         };
         let advice = match self {
-            Untrusted::NotYetValid(_) => {
+            CertificateRejection::NotYetValid(_) => {
                 return format!("{self}; compare this machine's clock with the host's");
             }
-            Untrusted::Expired(_) => "its administrator must renew it".to_owned(),
-            Untrusted::WrongName { .. } => {
+            CertificateRejection::Expired(_) => "its administrator must renew it".to_owned(),
+            CertificateRejection::WrongName { .. } => {
                 "declare the host by a name that the certificate has".to_owned()
             }
-            Untrusted::SelfSigned => trust("that certificate"),
-            Untrusted::UnknownCa(_) => trust("that CA's certificate"),
-            Untrusted::Invalid(_) => trust("the host's own certificate"),
+            CertificateRejection::SelfSigned => trust("that certificate"),
+            CertificateRejection::UnknownCa(_) => trust("that CA's certificate"),
+            CertificateRejection::Invalid(_) => trust("the host's own certificate"),
         };
         format!(
             "{self}; {advice}, or write `tls: Encrypted` for the host, which checks no certificate"
@@ -68,8 +68,8 @@ impl Untrusted {
     }
 }
 
-impl From<Untrusted> for Error {
-    fn from(untrusted: Untrusted) -> Error {
+impl From<CertificateRejection> for Error {
+    fn from(untrusted: CertificateRejection) -> Error {
         CertificateError::Other(OtherError(Arc::new(untrusted))).into()
     }
 }

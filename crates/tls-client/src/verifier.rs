@@ -12,7 +12,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::store::{BUILT_IN, SYSTEM, Store};
-use crate::{Untrusted, signature};
+use crate::{CertificateRejection, signature};
 
 /// Accepts only trusted certificates for the host's name.
 #[derive(Debug)]
@@ -45,52 +45,61 @@ impl Verifier {
     fn verify_chain(
         &self,
         store: &Store,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let own = ParsedCertificate::try_from(own)?;
+        let end_entity = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&own, &store.roots, others, now, algorithms)?;
-        verify_server_name(&own, name)
+        verify_server_cert_signed_by_trust_anchor(
+            &end_entity,
+            &store.roots,
+            intermediates,
+            now,
+            algorithms,
+        )?;
+        verify_server_name(&end_entity, name)
     }
 }
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let (mut cause, mut is_pinned) = (None, false);
         for store in self.stores() {
-            match self.verify_chain(store, own, others, name, now) {
+            match self.verify_chain(store, end_entity, intermediates, name, now) {
                 Ok(()) => return Ok(ServerCertVerified::assertion()),
                 // A store that knows the issuer gives the better reason.
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
                 Err(error) => cause = cause.or(Some(error)),
             }
-            is_pinned = store.pins(own);
+            is_pinned = store.pins(end_entity);
             if is_pinned {
                 break;
             }
         }
-        let certificate = Certificate::of(own).ok_or(CertificateError::BadEncoding)?;
+        let certificate = Certificate::from_der(end_entity).ok_or(CertificateError::BadEncoding)?;
         check_dates_and_name(&certificate, name, now)?;
         if is_pinned {
             return Ok(ServerCertVerified::assertion());
         }
         let untrusted = match cause {
-            _ if certificate.is_self_signed() => Untrusted::SelfSigned,
-            Some(error) => Untrusted::Invalid(error),
+            _ if certificate.is_self_signed() => CertificateRejection::SelfSigned,
+            Some(error) => CertificateRejection::Invalid(error),
             None => {
                 // The last certificate that the server sent names the missing CA.
-                let last = others.iter().rev().find_map(|one| Certificate::of(one));
-                Untrusted::UnknownCa(last.unwrap_or(certificate).issuer)
+                let last = intermediates
+                    .iter()
+                    .rev()
+                    .find_map(|one| Certificate::from_der(one));
+                CertificateRejection::UnknownCa(last.unwrap_or(certificate).issuer)
             }
         };
         Err(untrusted.into())
@@ -124,17 +133,25 @@ fn check_dates_and_name(
     certificate: &Certificate,
     name: &ServerName<'_>,
     now: UnixTime,
-) -> Result<(), Untrusted> {
+) -> Result<(), CertificateRejection> {
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let days = |seconds: i64| seconds / (24 * 60 * 60) + 1;
     if now > certificate.not_after {
-        return Err(Untrusted::Expired(days(now - certificate.not_after)));
+        return Err(CertificateRejection::Expired(days(
+            now - certificate.not_after,
+        )));
     }
     if now < certificate.not_before {
-        return Err(Untrusted::NotYetValid(days(certificate.not_before - now)));
+        return Err(CertificateRejection::NotYetValid(days(
+            certificate.not_before - now,
+        )));
     }
     let host = name.to_str();
-    if certificate.names.iter().any(|name| is_for(name, &host)) {
+    if certificate
+        .names
+        .iter()
+        .any(|name| name_matches(name, &host))
+    {
         return Ok(());
     }
     let names = match &certificate.names[..] {
@@ -143,11 +160,11 @@ fn check_dates_and_name(
         [first, second, rest @ ..] => format!("{first}, {second} and {} others", rest.len()),
     };
     let host = host.into_owned();
-    Err(Untrusted::WrongName { names, host })
+    Err(CertificateRejection::WrongName { names, host })
 }
 
 /// Whether a certificate's name, which may be a wildcard (RFC 6125 section 6.4.3), covers the host.
-fn is_for(name: &str, host: &str) -> bool {
+fn name_matches(name: &str, host: &str) -> bool {
     let host = host.trim_end_matches('.');
     match name.strip_prefix("*.") {
         Some(parent) => host

@@ -14,7 +14,7 @@ pub const BACK_OFF_MS: u64 = 5 * 60_000;
 
 /// A policy that was fetched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fetched {
+pub struct FetchedPolicy {
     /// The id that the TXT record had.
     pub id: String,
     /// When.
@@ -23,7 +23,7 @@ pub struct Fetched {
     pub policy: Arc<Policy>,
 }
 
-impl Fetched {
+impl FetchedPolicy {
     fn lifetime_ms(&self) -> u64 {
         let max_age = u64::try_from(self.policy.max_age.as_millis()).unwrap_or(u64::MAX);
         max_age.max(LIFETIME_MS_MIN)
@@ -39,11 +39,11 @@ impl Fetched {
         format!("{} {}\n{}", self.id, self.at_ms, self.policy)
     }
 
-    /// The reverse of [`Fetched::encode`].
-    pub fn decode(stored: &[u8]) -> Option<Fetched> {
+    /// The reverse of [`FetchedPolicy::encode`].
+    pub fn decode(stored: &[u8]) -> Option<FetchedPolicy> {
         let (head, policy) = std::str::from_utf8(stored).ok()?.split_once('\n')?;
         let mut words = head.split(' ');
-        Some(Fetched {
+        Some(FetchedPolicy {
             id: words.next()?.to_owned(),
             at_ms: words.next()?.parse().ok()?,
             policy: Arc::new(Policy::parse(policy.as_bytes()).ok()?),
@@ -53,7 +53,7 @@ impl Fetched {
 
 /// A fetch that is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Due {
+pub struct DueFetch {
     /// The id under which its result is kept.
     pub id: String,
     /// The policy is new or has changed, so mail waits for it. Otherwise it is only renewed.
@@ -62,23 +62,23 @@ pub struct Due {
 
 /// What is known of one domain.
 #[derive(Clone, Debug, Default)]
-pub struct Cached {
-    fetched: Option<Fetched>,
+pub struct PolicyCacheEntry {
+    fetched: Option<FetchedPolicy>,
     /// The id and the time of the last fetch, if it failed.
     failed: Option<(String, u64)>,
 }
 
-impl Cached {
+impl PolicyCacheEntry {
     /// The policy that holds. Neither a missing record nor a failed fetch ends it, because an attacker can cause both.
-    pub fn current(&self, now_ms: u64) -> Option<&Fetched> {
+    pub fn current(&self, now_ms: u64) -> Option<&FetchedPolicy> {
         let fetched = self.fetched.as_ref();
         fetched.filter(|fetched| now_ms < fetched.expires_ms())
     }
 
     /// Whether to fetch the policy. `record`: what the DNS announces, if it answered and announces anything.
-    pub fn due(&self, record: Option<&Record>, now_ms: u64) -> Option<Due> {
+    pub fn due_fetch(&self, record: Option<&Record>, now_ms: u64) -> Option<DueFetch> {
         let current = self.current(now_ms);
-        let (id, is_news) = match (record, current) {
+        let (id, is_new_policy) = match (record, current) {
             (Some(record), _) if current.is_none_or(|one| one.id != record.id) => {
                 (&record.id, true)
             }
@@ -97,16 +97,19 @@ impl Cached {
             failed == id && now_ms < at_ms.saturating_add(BACK_OFF_MS)
         };
         let id = id.clone();
-        (!self.failed.as_ref().is_some_and(backs_off)).then_some(Due { id, is_news })
+        (!self.failed.as_ref().is_some_and(backs_off)).then_some(DueFetch {
+            id,
+            is_news: is_new_policy,
+        })
     }
 
     /// Takes a policy that this sender has just fetched.
-    pub fn replace(&mut self, fetched: Fetched) {
+    pub fn replace(&mut self, fetched: FetchedPolicy) {
         (self.fetched, self.failed) = (Some(fetched), None);
     }
 
     /// Takes a policy that was stored, unless a later one is known.
-    pub fn adopt(&mut self, stored: Fetched) {
+    pub fn adopt(&mut self, stored: FetchedPolicy) {
         let known = self.fetched.as_ref();
         if known.is_none_or(|known| known.at_ms < stored.at_ms) {
             self.fetched = Some(stored);

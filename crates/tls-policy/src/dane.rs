@@ -46,7 +46,7 @@ impl Tlsa {
             && matches!(self.selector, WHOLE_CERTIFICATE | PUBLIC_KEY)
     }
 
-    fn names(&self, certificate: &Certificate) -> bool {
+    fn matches_certificate(&self, certificate: &Certificate) -> bool {
         let selected = match self.selector {
             WHOLE_CERTIFICATE => &certificate.der,
             _ => &certificate.public_key,
@@ -71,7 +71,7 @@ pub struct Dane {
 
 /// Why the certificates of a host are not the ones that its records name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Mismatch {
+pub enum DaneMismatch {
     /// Its own certificate cannot be parsed.
     #[error("its certificate cannot be read")]
     Unreadable,
@@ -119,67 +119,74 @@ impl Dane {
         &self.base
     }
 
-    /// Checks a host's `own` certificate and the `others` that it sent. The handshake must still prove that the host has the key.
+    /// Checks a host's `end_entity` certificate and the `intermediates` that it sent. The handshake must still prove that the host has the key.
     ///
     /// # Errors
     /// They do not match.
     pub fn verify(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<(), Mismatch> {
-        let certificate = Certificate::of(own).ok_or(Mismatch::Unreadable)?;
+    ) -> Result<(), DaneMismatch> {
+        let certificate = Certificate::from_der(end_entity).ok_or(DaneMismatch::Unreadable)?;
         // Neither names nor dates count here (RFC 7672 section 3.1.1).
-        if self.of_usage(DANE_EE).any(|one| one.names(&certificate)) {
+        if self
+            .records_with_usage(DANE_EE)
+            .any(|one| one.matches_certificate(&certificate))
+        {
             return Ok(());
         }
-        let others = &others[..others.len().min(ISSUERS_MAX)];
-        let issuers = self.issuers(others);
+        let intermediates = &intermediates[..intermediates.len().min(ISSUERS_MAX)];
+        let issuers = self.issuers(intermediates);
         let anchors = issuers.iter().map(anchor_from_trusted_cert);
         let anchors: Vec<_> = anchors.filter_map(Result::ok).collect();
         if anchors.is_empty() {
-            return Err(Mismatch::NoMatch);
+            return Err(DaneMismatch::NoMatch);
         }
         let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         if !(certificate.not_before..=certificate.not_after).contains(&seconds) {
-            return Err(Mismatch::Dates);
+            return Err(DaneMismatch::Dates);
         }
-        let broken = |error: webpki::Error| Mismatch::Chain(error.to_string());
-        let (own, usage) = (
-            EndEntityCert::try_from(own).map_err(broken)?,
+        let broken = |error: webpki::Error| DaneMismatch::Chain(error.to_string());
+        let (end_entity, usage) = (
+            EndEntityCert::try_from(end_entity).map_err(broken)?,
             KeyUsage::server_auth(),
         );
-        own.verify_for_usage(
-            ALL_VERIFICATION_ALGS,
-            &anchors,
-            others,
-            now,
-            usage,
-            None,
-            None,
-        )
-        .map_err(broken)?;
+        end_entity
+            .verify_for_usage(
+                ALL_VERIFICATION_ALGS,
+                &anchors,
+                intermediates,
+                now,
+                usage,
+                None,
+                None,
+            )
+            .map_err(broken)?;
         // The base domain or the recipients' domain (RFC 7672 section 3.2.2), with wildcards as in section 3.2.3.
         let is_for = |host: &String| certificate.names.iter().any(|name| matches(name, host));
         match is_for(&self.base) || self.domain.as_ref().is_some_and(is_for) {
             true => Ok(()),
-            false => Err(Mismatch::Name(self.base.clone())),
+            false => Err(DaneMismatch::Name(self.base.clone())),
         }
     }
 
-    fn of_usage(&self, usage: u8) -> impl Iterator<Item = &Tlsa> {
+    fn records_with_usage(&self, usage: u8) -> impl Iterator<Item = &Tlsa> {
         self.records.iter().filter(move |one| one.usage == usage)
     }
 
     /// The issuers that the records name. The host must send each, unless its record holds all of it (RFC 7672 section 3.1.2).
     fn issuers<'a>(&'a self, sent: &'a [CertificateDer<'_>]) -> Vec<CertificateDer<'a>> {
         let is_named = |der: &&[u8]| {
-            let certificate = Certificate::of(der);
-            certificate.is_some_and(|issuer| self.of_usage(DANE_TA).any(|one| one.names(&issuer)))
+            let certificate = Certificate::from_der(der);
+            certificate.is_some_and(|issuer| {
+                self.records_with_usage(DANE_TA)
+                    .any(|one| one.matches_certificate(&issuer))
+            })
         };
         let published = self
-            .of_usage(DANE_TA)
+            .records_with_usage(DANE_TA)
             .filter(|one| (one.selector, one.matching) == (WHOLE_CERTIFICATE, EXACT))
             .map(|one| &one.data[..]);
         let named = sent.iter().map(|der| &der[..]).filter(is_named);

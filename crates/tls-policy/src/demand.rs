@@ -8,7 +8,7 @@ use crate::sts::{Mode, Policy};
 
 /// What the DNS says of a host's TLSA records.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Published {
+pub enum TlsaStatus {
     /// It has none, or an answer on the way to them is not signed.
     Nothing,
     /// The lookup failed, so it may have some.
@@ -22,7 +22,7 @@ pub enum Published {
 /// What a connection to one host must meet to carry a domain's mail. Domains with equal demands may share connections. `Display` is for
 /// people.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Demand {
+pub enum TlsRequirement {
     /// No policy applies.
     #[default]
     Nothing,
@@ -43,43 +43,51 @@ pub enum Demand {
     Unknown,
 }
 
-impl Demand {
+impl TlsRequirement {
     /// Decides for a host. DANE goes first: MTA-STS must not override it (RFC 8461 section 2).
-    pub fn of(host: &str, tlsa: Published, policy: Option<&Policy>) -> Demand {
+    pub fn for_host(host: &str, tlsa: TlsaStatus, policy: Option<&Policy>) -> TlsRequirement {
         let sts = policy.map(|policy| (policy.mode, policy.allows(host)));
         match (tlsa, sts) {
-            (Published::Usable(dane), _) => Demand::Dane(Arc::new(dane)),
-            (Published::Unknown, _) => Demand::Unknown,
-            (_, Some((Mode::Enforce, true))) => Demand::Certificate,
-            (_, Some((Mode::Enforce, false))) => Demand::Unlisted,
-            (Published::Unusable, _) => Demand::Encryption,
-            (Published::Nothing, Some((Mode::Testing, is_listed))) => Demand::Testing { is_listed },
-            (Published::Nothing, Some((Mode::None, _)) | None) => Demand::Nothing,
+            (TlsaStatus::Usable(dane), _) => TlsRequirement::Dane(Arc::new(dane)),
+            (TlsaStatus::Unknown, _) => TlsRequirement::Unknown,
+            (_, Some((Mode::Enforce, true))) => TlsRequirement::Certificate,
+            (_, Some((Mode::Enforce, false))) => TlsRequirement::Unlisted,
+            (TlsaStatus::Unusable, _) => TlsRequirement::Encryption,
+            (TlsaStatus::Nothing, Some((Mode::Testing, is_listed))) => {
+                TlsRequirement::Testing { is_listed }
+            }
+            (TlsaStatus::Nothing, Some((Mode::None, _)) | None) => TlsRequirement::Nothing,
         }
     }
 
     /// Mail must not go to the host in clear.
-    pub fn is_binding(&self) -> bool {
-        !matches!(self, Demand::Nothing | Demand::Testing { .. })
+    pub fn requires_tls(&self) -> bool {
+        !matches!(
+            self,
+            TlsRequirement::Nothing | TlsRequirement::Testing { .. }
+        )
     }
 
     /// It comes from TLSA records, or from the failure to get them.
     pub fn is_dane(&self) -> bool {
-        matches!(self, Demand::Dane(_) | Demand::Encryption | Demand::Unknown)
+        matches!(
+            self,
+            TlsRequirement::Dane(_) | TlsRequirement::Encryption | TlsRequirement::Unknown
+        )
     }
 }
 
-impl fmt::Display for Demand {
+impl fmt::Display for TlsRequirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Demand::Nothing => "no TLS policy",
-            Demand::Testing { is_listed: true } => "MTA-STS testing",
-            Demand::Testing { is_listed: false } => "MTA-STS testing: not listed",
-            Demand::Certificate => "MTA-STS enforce",
-            Demand::Unlisted => "MTA-STS enforce: not listed",
-            Demand::Dane(_) => "DANE",
-            Demand::Encryption => "DANE: no usable TLSA record",
-            Demand::Unknown => "DANE: TLSA lookup failed",
+            TlsRequirement::Nothing => "no TLS policy",
+            TlsRequirement::Testing { is_listed: true } => "MTA-STS testing",
+            TlsRequirement::Testing { is_listed: false } => "MTA-STS testing: not listed",
+            TlsRequirement::Certificate => "MTA-STS enforce",
+            TlsRequirement::Unlisted => "MTA-STS enforce: not listed",
+            TlsRequirement::Dane(_) => "DANE",
+            TlsRequirement::Encryption => "DANE: no usable TLSA record",
+            TlsRequirement::Unknown => "DANE: TLSA lookup failed",
         })
     }
 }

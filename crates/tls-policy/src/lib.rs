@@ -13,4 +13,4 @@ pub mod dane;
 mod demand;
 pub mod sts;
 
-pub use demand::{Demand, Published};
+pub use demand::{TlsRequirement, TlsaStatus};

@@ -49,7 +49,7 @@ impl Record {
     ///
     /// # Errors
     /// There is not exactly one, or it is not valid. The domain then announces no policy.
-    pub fn of<T: AsRef<[u8]>>(txt_records: &[T]) -> Result<Record, RecordError> {
+    pub fn from_txt_records<T: AsRef<[u8]>>(txt_records: &[T]) -> Result<Record, RecordError> {
         let mut ours = txt_records.iter().filter_map(|record| {
             let rest = record.as_ref().strip_prefix(b"v=STSv1")?;
             rest.trim_ascii_start().strip_prefix(b";")
@@ -60,7 +60,7 @@ impl Record {
         }
         // Other fields are extensions, and of a repeated one the first counts.
         let id = fields
-            .split(|octet| *octet == b';')
+            .split(|byte| *byte == b';')
             .find_map(|field| field.trim_ascii().strip_prefix(b"id="))
             .ok_or(RecordError::Malformed("it has no `id`"))?;
         if !(1..=ID_CHARS_MAX).contains(&id.len()) || !id.iter().all(u8::is_ascii_alphanumeric) {
@@ -168,7 +168,7 @@ impl fmt::Display for Policy {
 
 fn is_pattern(pattern: &str) -> bool {
     let is_label = |label: &str| {
-        let is_allowed = |octet: u8| octet.is_ascii_alphanumeric() || b"-_".contains(&octet);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         !label.is_empty() && label.bytes().all(is_allowed)
     };
     let name = pattern.strip_prefix("*.").unwrap_or(pattern);

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::Deserialize;
 
-use crate::Fault;
+use crate::TokenError;
 
 /// What is no list of keys.
 #[derive(Debug, thiserror::Error)]
@@ -21,11 +21,11 @@ pub struct Keys(Vec<Key>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Key {
     id: Option<String>,
-    public: Public,
+    public: PublicKey,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Public {
+enum PublicKey {
     /// Modulus and exponent.
     Rsa(Vec<u8>, Vec<u8>),
     /// A point of P-256, uncompressed.
@@ -52,15 +52,15 @@ struct Written {
 }
 
 impl Written {
-    fn public(&self) -> Option<Public> {
-        let octets = |text: &Option<String>| BASE64_URL_SAFE_NO_PAD.decode(text.as_ref()?).ok();
+    fn public(&self) -> Option<PublicKey> {
+        let decode = |text: &Option<String>| BASE64_URL_SAFE_NO_PAD.decode(text.as_ref()?).ok();
         match (self.kty.as_str(), self.crv.as_deref()) {
             _ if self.used_for.as_ref().is_some_and(|used| used != "sig") => None,
-            ("RSA", _) => Some(Public::Rsa(octets(&self.n)?, octets(&self.e)?)),
+            ("RSA", _) => Some(PublicKey::Rsa(decode(&self.n)?, decode(&self.e)?)),
             ("EC", Some("P-256")) => {
                 // SEC 1 section 2.3.3: 4 stands for an uncompressed point.
-                let point = [vec![4], octets(&self.x)?, octets(&self.y)?].concat();
-                Some(Public::P256(point))
+                let point = [vec![4], decode(&self.x)?, decode(&self.y)?].concat();
+                Some(PublicKey::P256(point))
             }
             _ => None,
         }
@@ -96,18 +96,18 @@ impl Keys {
         id: Option<&str>,
         signed: &[u8],
         signature: &[u8],
-    ) -> Result<(), Fault> {
+    ) -> Result<(), TokenError> {
         let named = |key: &&Key| id.is_none() || key.id.as_deref() == id;
         let mut keys = self.0.iter().filter(named).peekable();
-        keys.peek().ok_or(Fault::UnknownKey)?;
+        keys.peek().ok_or(TokenError::UnknownKey)?;
         // The key says how it signs, and not who brings a token.
         let good = |key: &Key| match (&key.public, algorithm) {
-            (Public::Rsa(n, e), "RS256") => {
+            (PublicKey::Rsa(n, e), "RS256") => {
                 let key = RsaPublicKeyComponents { n, e };
                 key.verify(&RSA_PKCS1_2048_8192_SHA256, signed, signature)
                     .is_ok()
             }
-            (Public::P256(point), "ES256") => {
+            (PublicKey::P256(point), "ES256") => {
                 let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point);
                 key.verify(signed, signature).is_ok()
             }
@@ -115,7 +115,7 @@ impl Keys {
         };
         match keys.any(good) {
             true => Ok(()),
-            false => Err(Fault::Signature),
+            false => Err(TokenError::Signature),
         }
     }
 }

@@ -22,13 +22,13 @@ pub use keys::{Keys, KeysError};
 pub use service::ServiceAccount;
 
 /// Octets of a token that is looked at: those of Kubernetes have about 1,200, and an SMTP client can send 12,288 in base64.
-const TOKEN_OCTETS_MAX: usize = 9216;
+const TOKEN_BYTES_MAX: usize = 9216;
 /// Clocks of issuer and node may differ by so much, seconds.
-const SKEW: u64 = 60;
+const CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// Why a token is not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum TokenError {
     /// It is something else, perhaps a password.
     #[error("it is no signed token")]
     Malformed,
@@ -49,8 +49,8 @@ pub enum Fault {
     Expired,
     /// Its time has not come.
     #[error("it is not valid yet")]
-    Early,
-    /// It was issued for longer than [`Wanted::lifetime_max`], which this is.
+    NotYetValid,
+    /// It was issued for longer than [`Requirements::lifetime_max`], which this is.
     #[error(
         "it is valid for more than {0} seconds; lower its expirationSeconds, or raise access.maxTokenLifetimeSeconds of the RelayCluster"
     )]
@@ -59,7 +59,7 @@ pub enum Fault {
 
 /// What a token must be to be taken.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted<'a> {
+pub struct Requirements<'a> {
     /// Who issues tokens, as they name it.
     pub issuer: &'a str,
     /// For whom they are.
@@ -96,10 +96,10 @@ enum Audience {
 }
 
 impl Audience {
-    fn has(&self, wanted: &str) -> bool {
+    fn has(&self, required: &str) -> bool {
         match self {
-            Audience::One(one) => one == wanted,
-            Audience::Several(all) => all.iter().any(|one| one == wanted),
+            Audience::One(one) => one == required,
+            Audience::Several(all) => all.iter().any(|one| one == required),
         }
     }
 }
@@ -107,13 +107,13 @@ impl Audience {
 /// Checks a token; gives its subject.
 ///
 /// # Errors
-/// [`Fault`].
-pub fn verify(token: &str, keys: &Keys, wanted: Wanted<'_>) -> Result<String, Fault> {
-    if token.len() > TOKEN_OCTETS_MAX {
-        return Err(Fault::Malformed);
+/// [`TokenError`].
+pub fn verify(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<String, TokenError> {
+    if token.len() > TOKEN_BYTES_MAX {
+        return Err(TokenError::Malformed);
     }
-    let (signed, signature) = token.rsplit_once('.').ok_or(Fault::Malformed)?;
-    let (header, claims) = signed.split_once('.').ok_or(Fault::Malformed)?;
+    let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+    let (header, claims) = signed.split_once('.').ok_or(TokenError::Malformed)?;
     let header: Header = part(header)?;
     let signature = decode(signature)?;
     // Nothing else of it counts before this.
@@ -124,27 +124,31 @@ pub fn verify(token: &str, keys: &Keys, wanted: Wanted<'_>) -> Result<String, Fa
         &signature,
     )?;
     let claims: Claims = part(claims)?;
-    let issued = claims.iat.unwrap_or(wanted.now).min(wanted.now);
+    let issued = claims.iat.unwrap_or(required.now).min(required.now);
     let lifetime = claims.exp.saturating_sub(issued);
     match () {
-        () if claims.iss != wanted.issuer => Err(Fault::Issuer),
-        () if !claims.aud.has(wanted.audience) => Err(Fault::Audience),
-        () if claims.exp.saturating_add(SKEW) <= wanted.now => Err(Fault::Expired),
-        () if claims.nbf > wanted.now.saturating_add(SKEW) => Err(Fault::Early),
-        () if lifetime > wanted.lifetime_max.saturating_add(SKEW) => {
-            Err(Fault::TooLongLived(wanted.lifetime_max))
+        () if claims.iss != required.issuer => Err(TokenError::Issuer),
+        () if !claims.aud.has(required.audience) => Err(TokenError::Audience),
+        () if claims.exp.saturating_add(CLOCK_SKEW_SECONDS) <= required.now => {
+            Err(TokenError::Expired)
+        }
+        () if claims.nbf > required.now.saturating_add(CLOCK_SKEW_SECONDS) => {
+            Err(TokenError::NotYetValid)
+        }
+        () if lifetime > required.lifetime_max.saturating_add(CLOCK_SKEW_SECONDS) => {
+            Err(TokenError::TooLongLived(required.lifetime_max))
         }
         () => Ok(claims.sub),
     }
 }
 
-fn decode(text: &str) -> Result<Vec<u8>, Fault> {
-    let octets = BASE64_URL_SAFE_NO_PAD.decode(text);
-    octets.map_err(|_| Fault::Malformed)
+fn decode(text: &str) -> Result<Vec<u8>, TokenError> {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text);
+    bytes.map_err(|_| TokenError::Malformed)
 }
 
-fn part<T: DeserializeOwned>(text: &str) -> Result<T, Fault> {
-    serde_json::from_slice(&decode(text)?).map_err(|_| Fault::Malformed)
+fn part<T: DeserializeOwned>(text: &str) -> Result<T, TokenError> {
+    serde_json::from_slice(&decode(text)?).map_err(|_| TokenError::Malformed)
 }
 
 #[cfg(test)]

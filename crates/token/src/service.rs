@@ -14,7 +14,7 @@ pub struct ServiceAccount<'a> {
 
 impl<'a> ServiceAccount<'a> {
     /// Of a token's subject; `None`: it is somebody else's.
-    pub fn of_subject(subject: &'a str) -> Option<ServiceAccount<'a>> {
+    pub fn from_subject(subject: &'a str) -> Option<ServiceAccount<'a>> {
         let (namespace, name) = subject.strip_prefix(PREFIX)?.split_once(':')?;
         let is_whole = !namespace.is_empty() && !name.is_empty() && !name.contains(':');
         is_whole.then_some(ServiceAccount { namespace, name })

@@ -30,7 +30,7 @@ impl Signer {
 
     /// As the issuer publishes it.
     fn published(&self, id: &str) -> Value {
-        let text = |octets: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(octets);
+        let text = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
         match self {
             Signer::Rsa(pair) => {
                 let public = pair.public_key();
@@ -78,8 +78,8 @@ fn claims() -> Value {
     })
 }
 
-fn checked(keys: &Keys, token: &str) -> Result<String, Fault> {
-    let wanted = Wanted {
+fn checked(keys: &Keys, token: &str) -> Result<String, TokenError> {
+    let wanted = Requirements {
         issuer: ISSUER,
         audience: "postroad",
         now: NOW,
@@ -89,7 +89,7 @@ fn checked(keys: &Keys, token: &str) -> Result<String, Fault> {
 }
 
 #[test]
-fn a_token_of_the_issuer_is_good_whatever_its_kind_of_key() {
+fn accepts_rsa_and_p256_tokens() {
     for (signer, algorithm) in [(Signer::rsa(), "RS256"), (Signer::p256(), "ES256")] {
         let set =
             json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, signer.published("a")]});
@@ -102,32 +102,36 @@ fn a_token_of_the_issuer_is_good_whatever_its_kind_of_key() {
             assert_eq!(checked(&keys, &token), Ok(SUBJECT.into()));
         }
         let other = signer.token(&json!({"alg": algorithm, "kid": "b"}), &claims());
-        assert_eq!(checked(&keys, &other), Err(Fault::UnknownKey));
+        assert_eq!(checked(&keys, &other), Err(TokenError::UnknownKey));
         for lie in ["none", "HS256", "RS512"] {
             let token = signer.token(&json!({"alg": lie, "kid": "a"}), &claims());
-            assert_eq!(checked(&keys, &token), Err(Fault::Signature), "{lie}");
+            assert_eq!(checked(&keys, &token), Err(TokenError::Signature), "{lie}");
         }
     }
 }
 
 #[test]
-fn what_is_for_others_or_over_is_refused() {
+fn rejects_wrong_issuer_audience_or_time() {
     let signer = Signer::p256();
     let set = json!({"keys": [signer.published("a")]}).to_string();
     let keys = Keys::parse(&set).expect("a set");
     let header = json!({"alg": "ES256", "kid": "a"});
     for (field, value, fault) in [
-        ("iss", json!("https://elsewhere.test"), Some(Fault::Issuer)),
+        (
+            "iss",
+            json!("https://elsewhere.test"),
+            Some(TokenError::Issuer),
+        ),
         (
             "aud",
             json!(["https://kubernetes.default.svc"]),
-            Some(Fault::Audience),
+            Some(TokenError::Audience),
         ),
         ("aud", json!("postroad"), None),
-        ("exp", json!(NOW - 61), Some(Fault::Expired)),
+        ("exp", json!(NOW - 61), Some(TokenError::Expired)),
         ("exp", json!(NOW - 59), None),
-        ("nbf", json!(NOW + 61), Some(Fault::Early)),
-        ("exp", json!("soon"), Some(Fault::Malformed)),
+        ("nbf", json!(NOW + 61), Some(TokenError::NotYetValid)),
+        ("exp", json!("soon"), Some(TokenError::Malformed)),
     ] {
         let mut claims = claims();
         claims[field] = value;
@@ -149,15 +153,15 @@ fn a_changed_token_and_a_password_are_refused() {
     let (signed, _) = other.rsplit_once('.').expect("a token");
     let (_, signature) = token.rsplit_once('.').expect("a token");
     let forged = format!("{signed}.{signature}");
-    assert_eq!(checked(&keys, &forged), Err(Fault::Signature));
-    for text in ["", "hunter2", "a.b.c", "..", &"x.".repeat(TOKEN_OCTETS_MAX)] {
-        assert_eq!(checked(&keys, text), Err(Fault::Malformed));
+    assert_eq!(checked(&keys, &forged), Err(TokenError::Signature));
+    for text in ["", "hunter2", "a.b.c", "..", &"x.".repeat(TOKEN_BYTES_MAX)] {
+        assert_eq!(checked(&keys, text), Err(TokenError::Malformed));
     }
 }
 
 #[test]
-fn a_subject_names_a_service_account_whole_or_not_at_all() {
-    let found = ServiceAccount::of_subject(SUBJECT).expect("it is one");
+fn parses_only_complete_service_account_subjects() {
+    let found = ServiceAccount::from_subject(SUBJECT).expect("it is one");
     assert_eq!((found.namespace, found.name), ("shop", "web"));
     for other in [
         "ann",
@@ -166,15 +170,15 @@ fn a_subject_names_a_service_account_whole_or_not_at_all() {
         "system:serviceaccount::web",
         "system:serviceaccount:a:b:c",
     ] {
-        assert_eq!(ServiceAccount::of_subject(other), None, "{other}");
+        assert_eq!(ServiceAccount::from_subject(other), None, "{other}");
     }
 }
 
 #[test]
-fn a_token_that_was_issued_for_too_long_is_refused_from_the_start() {
+fn rejects_excessive_token_lifetime() {
     let signer = Signer::p256();
     let keys = Keys::parse(&json!({"keys": [signer.published("k")]}).to_string()).unwrap();
-    let too_long = Err(Fault::TooLongLived(DAY));
+    let too_long = Err(TokenError::TooLongLived(DAY));
     for (issued, expires, expected) in [
         (Some(NOW), NOW + DAY, Ok(SUBJECT.to_owned())),
         (Some(NOW), NOW + 2 * DAY, too_long.clone()),

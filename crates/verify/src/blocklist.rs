@@ -8,8 +8,8 @@ use std::time::Duration;
 use dns::{Answer, Resolver};
 use tokio::time::{Instant, timeout_at};
 
-use crate::late;
 use crate::text::printable;
+use crate::timeout_reason;
 
 /// How long a list is waited for, controls included: a client waits meanwhile, and lists answer in milliseconds.
 pub const DEADLINE: Duration = Duration::from_secs(5);
@@ -66,7 +66,7 @@ impl BlockList {
             Ok(Ok(Some(answer))) => answer,
             Ok(Ok(None)) => return Listing::NotListed,
             Ok(Err(listing)) => return listing,
-            Err(_) => return Listing::Unknown(late(&self.zone, DEADLINE)),
+            Err(_) => return Listing::Unknown(timeout_reason(&self.zone, DEADLINE)),
         };
         let text = match timeout_at(end, resolver.txt(&self.name(client))).await {
             Ok(Answer::Found(texts)) => texts.first().map(|text| printable(text, TEXT_BYTES_MAX)),
@@ -109,7 +109,7 @@ impl BlockList {
         let answers = match resolver.ipv4(&self.name(address)).await {
             Answer::Found(answers) => answers,
             Answer::NoRecords | Answer::NoDomain => Vec::new(),
-            Answer::TempFail(why) => return Err(Listing::Unknown(why)),
+            Answer::TempFail(reason) => return Err(Listing::Unknown(reason)),
         };
         let is_error = |answer: &&Ipv4Addr| {
             let is_code = matches!(answer.octets(), [127, 255, 255, _] | [127, 0, 0, 1]);

@@ -1,6 +1,6 @@
 //! The `Authentication-Results` field (RFC 8601): ours, and whether a foreign one claims to be ours.
 
-use crate::spf::Spf;
+use crate::spf::SpfResult;
 use crate::text::{self, NAME_BYTES_MAX};
 use crate::{Outcome, Results, UNDECIDED, UNKNOWN_CLIENT};
 
@@ -35,7 +35,7 @@ impl Results {
             out.property("policy.iprev", Some(&iprev.address.to_string()));
         }
         if let Some(name) = &iprev.name {
-            out.word(&format!("({})", harmless(name, NAME_BYTES_MAX)));
+            out.word(&format!("({})", sanitize(name, NAME_BYTES_MAX)));
         }
         // Who reads only one SPF result reads the first.
         if let Some(spf) = &self.mail_from {
@@ -82,7 +82,7 @@ impl Writer {
     }
 
     /// The domain alone, for SPF proves no local part (RFC 8601 section 2.7.2).
-    fn spf(&mut self, identity: &str, spf: &Spf) {
+    fn spf(&mut self, identity: &str, spf: &SpfResult) {
         let reason = spf.problem.as_ref().map(ToString::to_string);
         self.result("spf", spf.outcome, reason.as_deref());
         self.property(identity, Some(&spf.domain));
@@ -112,7 +112,7 @@ impl Writer {
 
 /// A token, or else a quoted string (RFC 2045 section 5.1).
 fn value(text: &str, bytes_max: usize) -> String {
-    let text = harmless(text, bytes_max);
+    let text = sanitize(text, bytes_max);
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+');
     match !text.is_empty() && text.chars().all(plain) {
         true => text,
@@ -121,14 +121,14 @@ fn value(text: &str, bytes_max: usize) -> String {
 }
 
 /// Signs are replaced, not escaped: many filters split this field at semicolons or search it for `dkim=pass`, quotes or not.
-fn harmless(text: &str, bytes_max: usize) -> String {
+fn sanitize(text: &str, bytes_max: usize) -> String {
     let is_reserved = |c: char| RESERVED.iter().any(|byte| char::from(*byte) == c);
     text::printable(text.as_bytes(), bytes_max).replace(is_reserved, "?")
 }
 
 /// Whether a field with this value (all that follows the colon) must go because a reader could take it for one that
 /// `authserv_id` wrote (RFC 8601 section 5). In doubt it must.
-pub fn carries_id(value: &[u8], authserv_id: &str) -> bool {
+pub fn claims_authserv_id(value: &[u8], authserv_id: &str) -> bool {
     // An octet that is no UTF-8 may be white space in the reader's character set.
     let value = String::from_utf8_lossy(value).replace(char::REPLACEMENT_CHARACTER, " ");
     let id = authserv_id.trim_end_matches('.');

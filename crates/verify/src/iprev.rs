@@ -7,7 +7,7 @@ use dns::{Answer, Resolver};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use crate::{DEADLINE, Outcome, late};
+use crate::{DEADLINE, Outcome, timeout_reason};
 
 /// Names of one address that are followed, as in SPF (RFC 7208 section 4.6.4); an address has one as a rule.
 pub(crate) const NAMES_MAX: usize = 10;
@@ -47,37 +47,39 @@ pub async fn check(resolver: &Resolver, address: IpAddr) -> Iprev {
 pub(crate) async fn check_within(resolver: &Resolver, address: IpAddr, limit: Duration) -> Iprev {
     let checked = tokio::time::timeout(limit, confirm(resolver, address)).await;
     checked.unwrap_or_else(|_| {
-        let why = late(&format!("reverse name of {address}"), limit);
-        Iprev::without_name(address, Outcome::TempError, why)
+        let reason = timeout_reason(&format!("reverse name of {address}"), limit);
+        Iprev::without_name(address, Outcome::TempError, reason)
     })
 }
 
 async fn confirm(resolver: &Resolver, address: IpAddr) -> Iprev {
     let mut names = match resolver.ptr(address).await {
         Answer::Found(names) => names,
-        Answer::TempFail(why) => return Iprev::without_name(address, Outcome::TempError, why),
+        Answer::TempFail(reason) => {
+            return Iprev::without_name(address, Outcome::TempError, reason);
+        }
         // RFC 8601 section 2.7.3.
         Answer::NoRecords | Answer::NoDomain => {
-            let why = "the address has no PTR record".into();
-            return Iprev::without_name(address, Outcome::PermError, why);
+            let reason = "the address has no PTR record".into();
+            return Iprev::without_name(address, Outcome::PermError, reason);
         }
     };
     names.truncate(NAMES_MAX);
-    let why = "no name of the address leads back to it".into();
-    let mut iprev = Iprev::without_name(address, Outcome::Fail, why);
+    let reason = "no name of the address leads back to it".into();
+    let mut iprev = Iprev::without_name(address, Outcome::Fail, reason);
     iprev.names.clone_from(&names);
-    let mut asked = FuturesUnordered::new();
+    let mut lookups = FuturesUnordered::new();
     for name in names {
-        asked.push(async move { (addresses(resolver, &name, address).await, name) });
+        lookups.push(async move { (addresses(resolver, &name, address).await, name) });
     }
-    while let Some((answer, name)) = asked.next().await {
+    while let Some((answer, name)) = lookups.next().await {
         match answer {
             Answer::Found(found) if found.contains(&address) => {
                 (iprev.outcome, iprev.name, iprev.reason) = (Outcome::Pass, Some(name), None);
                 break;
             }
-            Answer::TempFail(why) => {
-                (iprev.outcome, iprev.reason) = (Outcome::TempError, Some(why))
+            Answer::TempFail(reason) => {
+                (iprev.outcome, iprev.reason) = (Outcome::TempError, Some(reason))
             }
             _ => {}
         }
@@ -92,7 +94,7 @@ pub(crate) async fn addresses(resolver: &Resolver, name: &str, like: IpAddr) -> 
             Answer::Found(found) => Answer::Found(found.into_iter().map(Into::into).collect()),
             Answer::NoRecords => Answer::NoRecords,
             Answer::NoDomain => Answer::NoDomain,
-            Answer::TempFail(why) => Answer::TempFail(why),
+            Answer::TempFail(reason) => Answer::TempFail(reason),
         }
     }
     match like {

@@ -25,7 +25,7 @@ mod verification;
 use std::fmt;
 use std::time::Duration;
 
-pub use field::{FIELD_BYTES_MAX, carries_id};
+pub use field::{FIELD_BYTES_MAX, claims_authserv_id};
 pub use results::Results;
 pub use text::shared_labels;
 pub use verification::{Verification, Verifier};
@@ -78,13 +78,13 @@ impl fmt::Display for Outcome {
 }
 
 /// Why a lookup that met its deadline has no answer.
-fn late(what: &str, deadline: Duration) -> String {
+fn timeout_reason(what: &str, deadline: Duration) -> String {
     let seconds = deadline.as_secs_f32();
     format!("{what}: the name servers give no answer within {seconds} s")
 }
 
 /// Why a lookup whose task ended early has no answer.
-const BROKE_OFF: &str = "the lookup broke off";
+const LOOKUP_ABORTED: &str = "the lookup broke off";
 /// Why SPF and iprev were not tried.
 const UNKNOWN_CLIENT: &str = "client address not known";
 /// Why DMARC is a temperror although its record was found.

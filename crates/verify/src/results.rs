@@ -1,10 +1,10 @@
 //! All that was found out about one message.
 
 use crate::Outcome;
-use crate::dkim::Dkim;
-use crate::dmarc::{Dmarc, Policy};
+use crate::dkim::DkimResult;
+use crate::dmarc::{DmarcResult, Policy};
 use crate::iprev::Iprev;
-use crate::spf::Spf;
+use crate::spf::SpfResult;
 
 /// What a [`Verification`](crate::Verification) ends in.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,19 +12,19 @@ pub struct Results {
     /// The client's reverse name.
     pub iprev: Iprev,
     /// SPF for the name in HELO or EHLO.
-    pub helo: Spf,
+    pub helo: SpfResult,
     /// SPF for MAIL FROM; `None` for the null sender.
-    pub mail_from: Option<Spf>,
+    pub mail_from: Option<SpfResult>,
     /// The signatures, in the order of the header; those beyond the limit share one last result.
-    pub dkim: Vec<Dkim>,
+    pub dkim: Vec<DkimResult>,
     /// One for each domain in From, and one for a From that is faulty; the worst first, and never empty. Passes are left out
     /// unless all pass.
-    pub dmarc: Vec<Dmarc>,
+    pub dmarc: Vec<DmarcResult>,
 }
 
 impl Results {
     /// SPF for MAIL FROM, or for HELO where the sender is null (RFC 7208 section 2.4): the one that counts for DMARC.
-    pub fn spf(&self) -> &Spf {
+    pub fn spf(&self) -> &SpfResult {
         self.mail_from.as_ref().unwrap_or(&self.helo)
     }
 
@@ -41,7 +41,7 @@ impl Results {
     }
 
     /// The worst DMARC result.
-    pub fn dmarc(&self) -> &Dmarc {
+    pub fn dmarc(&self) -> &DmarcResult {
         &self.dmarc[0]
     }
 

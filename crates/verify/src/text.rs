@@ -33,8 +33,8 @@ pub fn shared_labels(one: &str, other: &str) -> usize {
 
 /// The first `bytes_max` octets, with `?` for each that is not printable ASCII.
 pub(crate) fn printable(text: &[u8], bytes_max: usize) -> String {
-    let shown = |octet: &u8| match octet {
-        b' '..=b'~' => char::from(*octet),
+    let shown = |byte: &u8| match byte {
+        b' '..=b'~' => char::from(*byte),
         _ => '?',
     };
     text.iter().take(bytes_max).map(shown).collect()
@@ -55,6 +55,6 @@ pub(crate) fn escaped(text: &[u8], bytes_max: usize, reserved: &[u8]) -> String 
 
 /// A number of digits only; one that is too large counts as the largest.
 pub(crate) fn number(text: &str) -> Option<u64> {
-    let digits = !text.is_empty() && text.bytes().all(|octet| octet.is_ascii_digit());
+    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().unwrap_or(u64::MAX))
 }

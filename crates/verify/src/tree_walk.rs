@@ -5,8 +5,8 @@ use std::time::Duration;
 use dns::{Answer, Resolver};
 use tokio::time::{Instant, timeout_at};
 
-use crate::late;
 use crate::text::is_within;
+use crate::timeout_reason;
 
 /// Queries of one walk. A longer name skips to its last seven labels, so that a sender cannot
 /// cause a query for each of a hundred labels.
@@ -53,7 +53,7 @@ pub(crate) struct Lookups {
 
 /// What one walk found.
 #[derive(Debug, Default)]
-pub(crate) struct Walk {
+pub(crate) struct TreeWalk {
     pub(crate) start: String,
     /// Each domain that has exactly one record, with its text; the longest name first.
     pub(crate) records: Vec<(String, String)>,
@@ -81,19 +81,19 @@ impl Lookups {
         }
     }
 
-    pub(crate) async fn walk(&self, start: &str) -> Walk {
+    pub(crate) async fn walk(&self, start: &str) -> TreeWalk {
         self.visit(start, &targets(start)).await
     }
 
     /// The walk as it would be if `start` had no record.
-    pub(crate) async fn walk_parents(&self, start: &str) -> Walk {
+    pub(crate) async fn walk_parents(&self, start: &str) -> TreeWalk {
         self.visit(start, &targets(start)[1..]).await
     }
 
-    async fn visit(&self, start: &str, targets: &[&str]) -> Walk {
-        let mut walk = Walk {
+    async fn visit(&self, start: &str, targets: &[&str]) -> TreeWalk {
+        let mut walk = TreeWalk {
             start: start.to_owned(),
-            ..Walk::default()
+            ..TreeWalk::default()
         };
         for &domain in targets {
             let records = match self.records(domain).await {
@@ -128,13 +128,13 @@ impl Lookups {
                 Ok(records)
             }
             Ok(Answer::NoRecords | Answer::NoDomain) => Ok(Vec::new()),
-            Ok(Answer::TempFail(why)) => Err(LookupError(why)),
-            Err(_) => Err(LookupError(late(&name, self.limit))),
+            Ok(Answer::TempFail(reason)) => Err(LookupError(reason)),
+            Err(_) => Err(LookupError(timeout_reason(&name, self.limit))),
         }
     }
 }
 
-impl Walk {
+impl TreeWalk {
     /// RFC 9989 section 4.10.2. A record with `psd` ends the walk, so the last one decides.
     pub(crate) fn organizational_domain(&self) -> Result<String, LookupError> {
         if let Some(failure) = &self.failure {

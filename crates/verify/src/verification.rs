@@ -9,12 +9,12 @@ use dns::Resolver;
 use mail::Mailbox;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::dkim::Signatures;
-use crate::dmarc::{AlignmentChecker, Authors, Discovery, Dmarc};
+use crate::dkim::DkimVerifier;
+use crate::dmarc::{AlignmentChecker, AuthorDomains, Discovery, DmarcResult};
 use crate::iprev::{self, Iprev};
-use crate::spf::{self, Problem, Spf};
+use crate::spf::{self, SpfError, SpfResult};
 use crate::tree_walk::{LookupError, Lookups};
-use crate::{BROKE_OFF, DEADLINE, Outcome, Results, UNKNOWN_CLIENT, header};
+use crate::{DEADLINE, LOOKUP_ABORTED, Outcome, Results, UNKNOWN_CLIENT, header};
 
 /// What the tree walk from an author's domain gives: its policy and its organizational domain.
 type AuthorLookup = (Discovery, Result<String, LookupError>);
@@ -31,13 +31,13 @@ pub struct Verification {
     verifier: Verifier,
     client: IpAddr,
     /// The identities of HELO and MAIL FROM, not yet checked.
-    identities: (Spf, Option<Spf>),
+    identities: (SpfResult, Option<SpfResult>),
     /// `None`: the client's address is not known.
-    envelope: Option<AbortOnDropHandle<(Iprev, Spf, Option<Spf>)>>,
-    authors: Authors,
+    envelope: Option<AbortOnDropHandle<(Iprev, SpfResult, Option<SpfResult>)>>,
+    authors: AuthorDomains,
     /// One for each of the authors' domains.
     policies: Vec<AbortOnDropHandle<AuthorLookup>>,
-    signatures: Signatures,
+    signatures: DkimVerifier,
 }
 
 impl Verifier {
@@ -78,15 +78,15 @@ impl Verifier {
     /// The same for a client whose address is hidden, as behind source NAT. SPF and iprev are temperror, so DMARC passes by DKIM or
     /// is temperror where SPF could have counted.
     pub fn begin_without_address(&self, helo: &str, sender: Option<&Mailbox>) -> Verification {
-        let of_sender = sender.map(|sender| Spf::of(&String::from(sender)));
+        let of_sender = sender.map(|sender| SpfResult::for_sender(&String::from(sender)));
         Verification {
             verifier: self.clone(),
             client: Ipv4Addr::UNSPECIFIED.into(),
-            identities: (Spf::of_parts("", helo), of_sender),
+            identities: (SpfResult::from_parts("", helo), of_sender),
             envelope: None,
-            authors: Authors::default(),
+            authors: AuthorDomains::default(),
             policies: Vec::new(),
-            signatures: Signatures::default(),
+            signatures: DkimVerifier::default(),
         }
     }
 }
@@ -97,19 +97,19 @@ impl Verification {
     pub fn header(&mut self, block: &[u8], now_unix_seconds: u64) {
         let (resolver, limit) = (&self.verifier.resolver, self.verifier.deadline);
         let fields = header::fields(block);
-        self.authors = Authors::of(&fields);
+        self.authors = AuthorDomains::from_fields(&fields);
         let domains = &self.authors.domains;
         let discover = |domain: &String| {
             let (lookups, domain) = (Lookups::new(resolver, limit), domain.clone());
             let search = async move {
                 let walk = lookups.walk(&domain).await;
-                let found = Discovery::of(&lookups, &walk).await;
+                let found = Discovery::from_walk(&lookups, &walk).await;
                 (found, walk.organizational_domain())
             };
             AbortOnDropHandle::new(tokio::spawn(search))
         };
         self.policies = domains.iter().map(discover).collect();
-        self.signatures = Signatures::begin(resolver, limit, &fields, domains, now_unix_seconds);
+        self.signatures = DkimVerifier::begin(resolver, limit, &fields, domains, now_unix_seconds);
     }
 
     /// Takes the next piece of what follows the empty line, without dot stuffing.
@@ -123,13 +123,13 @@ impl Verification {
         let mut checker = AlignmentChecker::within(&self.verifier.resolver, self.verifier.deadline);
         let dkim = self.signatures.finish().await;
         let checked = match self.envelope {
-            Some(task) => task.await.map_err(|_| BROKE_OFF),
+            Some(task) => task.await.map_err(|_| LOOKUP_ABORTED),
             None => Err(UNKNOWN_CLIENT),
         };
-        let (iprev, helo, mail_from) = checked.unwrap_or_else(|why| {
-            let unanswered = |spf: Spf| spf.with_problem(Problem::Dns(why.into()));
+        let (iprev, helo, mail_from) = checked.unwrap_or_else(|reason| {
+            let unanswered = |spf: SpfResult| spf.with_problem(SpfError::Dns(reason.into()));
             let (helo, mail_from) = self.identities;
-            let iprev = Iprev::without_name(self.client, Outcome::TempError, why.into());
+            let iprev = Iprev::without_name(self.client, Outcome::TempError, reason.into());
             (iprev, unanswered(helo), mail_from.map(unanswered))
         });
         let mut results = Results {
@@ -137,7 +137,7 @@ impl Verification {
             helo,
             mail_from,
             dkim,
-            dmarc: self.authors.fault().into_iter().collect(),
+            dmarc: self.authors.invalid_from_result().into_iter().collect(),
         };
         for (author, policy) in self.authors.domains.into_iter().zip(self.policies) {
             let found = match policy.await {
@@ -145,13 +145,14 @@ impl Verification {
                     checker.remember(&author, organization);
                     found
                 }
-                Err(_) => Discovery::TempFail(BROKE_OFF.into()),
+                Err(_) => Discovery::TempFail(LOOKUP_ABORTED.into()),
             };
             let judged =
-                Dmarc::judge(author, found, results.spf(), &results.dkim, &mut checker).await;
+                DmarcResult::evaluate(author, found, results.spf(), &results.dkim, &mut checker)
+                    .await;
             results.dmarc.push(judged);
         }
-        results.dmarc.sort_by_key(|dmarc| Reverse(dmarc.gravity()));
+        results.dmarc.sort_by_key(|dmarc| Reverse(dmarc.severity()));
         // A forger can name a domain of his own beside the forged one, and many filters only search for `dmarc=pass`.
         if results.dmarc().outcome != Outcome::Pass {
             results.dmarc.retain(|dmarc| dmarc.outcome != Outcome::Pass);

@@ -6,7 +6,7 @@ use super::record::{
     BLOCK, BatchEnd, END_PAYLOAD, END_RECORD, HARD_STATE_PAYLOAD, HEADER, Position, RecordHeader,
     RecordType, STATE_PAYLOAD, SegmentHeader, encode_numbers,
 };
-use super::{Entry, HardState, Location, Relocated};
+use super::{Entry, HardState, Location, RelocatedEntry};
 
 /// A buffer that becomes one `pwrite`.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub(super) struct Batch {
     /// Offset in the file of the buffer's first byte.
     start: u64,
     /// Length of the segment header before the first record, 0 or a block.
-    lead: usize,
+    add_segment_header: usize,
     records: u32,
     chain_crc: u32,
     /// Highest index of each group in the batch.
@@ -43,7 +43,7 @@ impl Batch {
         self.segment = segment;
         self.start = start;
         self.number = number;
-        self.lead = 0;
+        self.add_segment_header = 0;
         self.records = 0;
         self.chain_crc = 0;
         self.last.clear();
@@ -54,7 +54,7 @@ impl Batch {
     /// The segment's header goes before the first record.
     pub fn lead(&mut self, header: &SegmentHeader) {
         self.buffer.extend_from_slice(&header.encode());
-        self.lead = self.buffer.len();
+        self.add_segment_header = self.buffer.len();
     }
 
     /// No record yet?
@@ -112,7 +112,7 @@ impl Batch {
     }
 
     /// The same for the collector: the digest of the data stands where an entry has its context.
-    pub fn copied(&mut self, body: &Relocated) -> Location {
+    pub fn add_collected_body(&mut self, body: &RelocatedEntry) -> Location {
         let offset = self.start + self.buffer.len() as u64;
         let (context_len, data_len) = (body.digest.0.len() as u32, body.data.len() as u32);
         let header = RecordHeader {
@@ -167,7 +167,7 @@ impl Batch {
         let end = BatchEnd {
             batch: self.number,
             records: self.records,
-            bytes: (self.buffer.len() - self.lead) as u32,
+            bytes: (self.buffer.len() - self.add_segment_header) as u32,
             chain_crc: self.chain_crc,
             durable,
         };

@@ -12,15 +12,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::batch::Batch;
 use super::error::is_unreadable;
-use super::place::Rank;
-use super::record::{BLOCK, HeaderRead, SegmentHeader, collected_id, collected_name};
-use super::segments::{Segment, Table};
+use super::place::WritePriority;
+use super::record::{BLOCK, DecodedHeader, SegmentHeader, collected_id, collected_name};
+use super::segments::{Segment, SegmentTable};
 use super::spare::is_no_space;
-use super::{Disk, DiskFile, Location, LogConfig, Relocated, Segments};
+use super::{Disk, DiskFile, Location, LogConfig, RelocatedEntry, Segments};
 
 /// Numbers of collected segments begin here, so that they never stand between those of the Raft log, whose order is
 /// their age. Below 2^32, because a record says the lower half of its segment's number.
-const FIRST: u64 = 1 << 31;
+const FIRST_COLLECTED_ID: u64 = 1 << 31;
 
 /// Pins of copies are numbered from here, beyond those of snapshots and repairs.
 const FIRST_PIN: u64 = 3 << 61;
@@ -30,7 +30,7 @@ const FIRST_PIN: u64 = 3 << 61;
 pub struct CollectedWriter {
     segments: Segments,
     config: LogConfig,
-    open: BTreeMap<u32, Open>,
+    open: BTreeMap<u32, OpenSegment>,
     batch: Batch,
     next_batch: u64,
     next_pin: u64,
@@ -38,7 +38,7 @@ pub struct CollectedWriter {
 
 /// The segment of a generation that is written into.
 #[derive(Debug)]
-struct Open {
+struct OpenSegment {
     id: u64,
     file: Arc<dyn DiskFile>,
     /// Offset of the next batch; 0: the header is yet to be written.
@@ -71,7 +71,7 @@ impl CollectedWriter {
     ///
     /// # Errors
     /// The disk failed: the replica node stops for good.
-    pub fn write(&mut self, generation: u32, bodies: &[Relocated]) -> io::Result<Copies> {
+    pub fn write(&mut self, generation: u32, bodies: &[RelocatedEntry]) -> io::Result<Copies> {
         let pin = self.next_pin;
         self.next_pin += 1;
         let mut copies = Copies {
@@ -88,7 +88,7 @@ impl CollectedWriter {
             if buffered.is_empty() && !self.begin(generation, payload)? {
                 return Ok(copies);
             }
-            buffered.push(self.batch.copied(body));
+            buffered.push(self.batch.add_collected_body(body));
         }
         self.flush(generation, &mut buffered, &mut copies)?;
         Ok(copies)
@@ -147,13 +147,13 @@ impl CollectedWriter {
         }
     }
 
-    fn begin_segment(&self, generation: u32) -> io::Result<Option<Open>> {
+    fn begin_segment(&self, generation: u32) -> io::Result<Option<OpenSegment>> {
         let shared = &self.segments.0;
-        let Some((spare, _)) = shared.take_spare(Rank::Collection)? else {
+        let Some((spare, _)) = shared.take_spare(WritePriority::Collection)? else {
             return Ok(None);
         };
         let mut table = shared.lock();
-        table.last_collected = table.last_collected.max(FIRST) + 1;
+        table.last_collected = table.last_collected.max(FIRST_COLLECTED_ID) + 1;
         let id = table.last_collected;
         drop(table);
         let to = shared.path(&collected_name(id, generation));
@@ -174,7 +174,7 @@ impl CollectedWriter {
             ..Segment::default()
         };
         shared.lock().segments.insert(id, segment);
-        Ok(Some(Open {
+        Ok(Some(OpenSegment {
             id,
             file: spare.file,
             tail: 0,
@@ -221,11 +221,11 @@ impl CollectedWriter {
 
 /// The collected segments that a log's directory holds. They are not read: each reference to them is verified when it is
 /// used, and what nothing refers to is given back as soon as the state says so. None of them is written into again.
-pub(super) fn find(
+pub(super) fn discover_segments(
     disk: &dyn Disk,
     dir: &Path,
     config: &LogConfig,
-    table: &mut Table,
+    table: &mut SegmentTable,
 ) -> io::Result<()> {
     for name in disk.list(dir)? {
         let Some((id, generation)) = collected_id(&name) else {
@@ -241,7 +241,7 @@ pub(super) fn find(
             Err(error) if is_unreadable(&error) => 0,
             read => read?,
         };
-        if let HeaderRead::Valid(header) = SegmentHeader::decode(&block[..read])
+        if let DecodedHeader::Valid(header) = SegmentHeader::decode(&block[..read])
             && (header.cluster, header.incarnation) != (config.cluster_id, config.incarnation)
         {
             let text = format!("{name} belongs to cluster {}", header.cluster);

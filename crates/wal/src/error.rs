@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::Written;
+use super::CompletedWrite;
 
 /// The log was not opened. Nothing was changed on disk.
 #[derive(Debug, thiserror::Error)]
@@ -90,7 +90,7 @@ pub enum WriteError {
     #[error("the log has no room for {} of the tasks; it takes them when space returns", unwritten.len())]
     NoSpace {
         /// Tasks that are durable.
-        written: Vec<Written>,
+        written: Vec<CompletedWrite>,
         /// Positions, in the slice given to `write`, of the tasks that are not.
         unwritten: Vec<usize>,
     },

@@ -6,7 +6,7 @@
 //! * `types`, `error`: the words; `record`: the format on disk
 //! * `batch`, `place`, `writer`: tasks become batches; `spare`, `segments`: where they go, and how much room is left
 //! * `scan`, `replay`, `recover`, `open`: what a start finds; `reader`: entries back
-//! * bodies that a snapshot brought are records of their own in the same stream; `collected`: segments that the collector
+//! * bodies that a snapshot brought are records of their own in the same stream; `gc_writer`: segments that the collector
 //!   fills with what lives on; `walk`: what lies in a segment, damaged or not
 //! * `survey`: what can be read of a log that does not open
 //! * `disk`, `sim`: the disk, and one that crashes on purpose
@@ -42,11 +42,11 @@ pub use planted::{Mutation, plant};
 pub use reader::LogReader;
 pub use segments::Segments;
 pub use sim::SimDisk;
-pub use survey::{Survey, Surveyed};
-pub use types::GONE;
+pub use survey::{SalvageScan, SalvagedEntry};
+pub use types::REMOVED_REPLICA;
 pub use types::{
-    Damaged, DiskUse, Entry, EntryKind, HardState, Location, LogConfig, Recovered, RecoveredEntry,
-    RecoveredGroup, Relocated, SegmentInfo, WriteTask, Written,
+    CompletedWrite, DamagedEntry, DiskUsage, Entry, EntryKind, HardState, Location, LogConfig,
+    RecoveredEntry, RecoveredGroup, RecoveredLog, RelocatedEntry, SegmentInfo, WriteTask,
 };
-pub use walk::{Found, Walk};
+pub use walk::{SegmentCursor, SegmentItem};
 pub use writer::LogWriter;

@@ -9,14 +9,14 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Instant;
 
 use super::batch::{Batch, GroupState};
-use super::place::{Active, HEAD_ROOM};
+use super::place::{ActiveSegment, SEGMENT_OVERHEAD};
 use super::record::{BLOCK, HEADER, segment_name};
-use super::recover::{Found, Read, Recovery};
-use super::segments::{Segment, Shared, Table};
+use super::recover::{RecoveredSegment, Recovery, RecoveryScan};
+use super::segments::{Segment, SegmentTable, Shared};
 use super::spare::{self, Spare};
 use super::{
-    Disk, GONE, LogConfig, LogReader, LogWriter, OpenError, RealDisk, Recovered, RecoveredGroup,
-    Segments,
+    Disk, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA, RealDisk, RecoveredGroup,
+    RecoveredLog, Segments,
 };
 
 /// Offsets in a segment are 32 bits wide.
@@ -33,7 +33,7 @@ impl Log {
     pub fn open(
         dir: &Path,
         config: LogConfig,
-    ) -> Result<(LogWriter, LogReader, Recovered), OpenError> {
+    ) -> Result<(LogWriter, LogReader, RecoveredLog), OpenError> {
         Self::open_on(Arc::new(RealDisk), dir, config)
     }
 
@@ -42,8 +42,8 @@ impl Log {
         disk: Arc<dyn Disk>,
         dir: &Path,
         config: LogConfig,
-    ) -> Result<(LogWriter, LogReader, Recovered), OpenError> {
-        let least = u64::from(config.max_entry_bytes) + HEADER as u64 + HEAD_ROOM;
+    ) -> Result<(LogWriter, LogReader, RecoveredLog), OpenError> {
+        let least = u64::from(config.max_entry_bytes) + HEADER as u64 + SEGMENT_OVERHEAD;
         let capacity = config
             .segment_bytes
             .clamp(least, LARGEST_SEGMENT)
@@ -58,20 +58,20 @@ impl Log {
             .map_err(recovery.io("make", "the directory"))?;
         let mut found = recovery.read()?;
         let groups = finish_replays(&recovery, &mut found)?;
-        let damaged = recovery.judge_damage(std::mem::take(&mut found.damaged), &groups)?;
-        let recovered = Recovered {
+        let damaged = recovery.filter_repairable(std::mem::take(&mut found.damaged), &groups)?;
+        let recovered = RecoveredLog {
             damaged,
             torn_bytes: found.torn_bytes,
             segments: found.segments.len(),
             groups,
         };
 
-        let mut table = Table::default();
+        let mut table = SegmentTable::default();
         drop_unacknowledged(disk.as_ref(), dir, &found, &mut table)
             .map_err(recovery.io("drop the torn end of", "the log"))?;
         collect_spares(disk.as_ref(), dir, capacity, &mut table)
             .map_err(recovery.io("collect", "spare segments"))?;
-        super::collected::find(disk.as_ref(), dir, &config, &mut table)
+        super::collected::discover_segments(disk.as_ref(), dir, &config, &mut table)
             .map_err(recovery.io("look at", "the collected segments"))?;
         let writer = build(disk, dir, config, capacity, found, table, &recovered);
         let reader = LogReader {
@@ -83,14 +83,14 @@ impl Log {
 
 fn finish_replays(
     recovery: &Recovery<'_>,
-    found: &mut Found,
+    found: &mut RecoveryScan,
 ) -> Result<BTreeMap<u32, RecoveredGroup>, OpenError> {
     let mut groups = BTreeMap::new();
     for (group, replay) in std::mem::take(&mut found.replays) {
         let replicas = recovery.config.replicas.as_ref();
         if replicas.is_some_and(|replicas| !replicas.contains(&group)) {
             // Some of its segments may be recycled, so it need not fit together any more.
-            found.gone.push(group);
+            found.removed_replicas.push(group);
             continue;
         }
         let done = replay.finish().map_err(|missing| {
@@ -106,12 +106,12 @@ fn finish_replays(
 fn drop_unacknowledged(
     disk: &dyn Disk,
     dir: &Path,
-    found: &Found,
-    table: &mut Table,
+    found: &RecoveryScan,
+    table: &mut SegmentTable,
 ) -> io::Result<()> {
     let zeros = vec![0; 2 * BLOCK as usize];
     if let Some((id, offset)) = found.tail
-        && let Some(Read { file, .. }) = found.segments.get(&id)
+        && let Some(RecoveredSegment { file, .. }) = found.segments.get(&id)
         && offset.max(BLOCK) < file.size()?
     {
         file.write_at(&zeros[..BLOCK as usize], offset.max(BLOCK))?;
@@ -132,7 +132,12 @@ fn drop_unacknowledged(
     Ok(())
 }
 
-fn collect_spares(disk: &dyn Disk, dir: &Path, capacity: u64, table: &mut Table) -> io::Result<()> {
+fn collect_spares(
+    disk: &dyn Disk,
+    dir: &Path,
+    capacity: u64,
+    table: &mut SegmentTable,
+) -> io::Result<()> {
     for name in disk.list(dir)? {
         let Some((number, filled)) = spare::parse_name(&name) else {
             continue;
@@ -153,9 +158,9 @@ fn build(
     dir: &Path,
     config: LogConfig,
     capacity: u64,
-    found: Found,
-    mut table: Table,
-    recovered: &Recovered,
+    found: RecoveryScan,
+    mut table: SegmentTable,
+    recovered: &RecoveredLog,
 ) -> LogWriter {
     let mut groups = BTreeMap::new();
     for (id, group) in &recovered.groups {
@@ -168,19 +173,22 @@ fn build(
                 truncated,
             },
         );
-        table.wanted.insert(*id, truncated);
-        table.durable.insert(*id, truncated);
+        table.requested_truncations.insert(*id, truncated);
+        table.durable_truncations.insert(*id, truncated);
     }
-    for group in &found.gone {
-        groups.entry(*group).or_default().adopt(GONE);
-        table.wanted.insert(*group, GONE);
+    for group in &found.removed_replicas {
+        groups
+            .entry(*group)
+            .or_default()
+            .apply_truncation(REMOVED_REPLICA);
+        table.requested_truncations.insert(*group, REMOVED_REPLICA);
     }
     let active = found
         .tail
-        .filter(|_| !found.other_size)
+        .filter(|_| !found.capacity_differs)
         .and_then(|(id, tail)| {
             let read = found.segments.get(&id)?;
-            Some(Active {
+            Some(ActiveSegment {
                 id,
                 file: read.file.clone(),
                 tail,
@@ -190,7 +198,7 @@ fn build(
         });
     table.active = active.as_ref().map(|active| active.id);
     table.active_durable = active.as_ref().is_some_and(|active| !active.fresh);
-    for (id, Read { file, last, end }) in found.segments {
+    for (id, RecoveredSegment { file, last, end }) in found.segments {
         table.segments.insert(
             id,
             Segment {
@@ -211,7 +219,7 @@ fn build(
         capacity,
         disk_bytes: config.disk_bytes,
         table: Mutex::new(table),
-        returned: Condvar::new(),
+        spare_returned: Condvar::new(),
         wake,
         flushed: AtomicU64::new(0),
     });
@@ -237,6 +245,6 @@ fn build(
         unmarked: found.tail.is_some(),
         batch: Batch::default(),
         last_flush: Instant::now(),
-        dead: false,
+        poisoned: false,
     }
 }

@@ -15,7 +15,7 @@ use super::{DiskFile, LogWriter, WriteTask};
 
 /// The segment that is written into.
 #[derive(Debug)]
-pub(super) struct Active {
+pub(super) struct ActiveSegment {
     pub id: u64,
     pub file: Arc<dyn DiskFile>,
     /// Offset of the next batch.
@@ -28,7 +28,7 @@ pub(super) struct Active {
 
 /// Who asks for room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rank {
+pub(super) enum WritePriority {
     /// New mail: neither the reserved segments nor the end of a segment.
     Normal,
     /// What frees space: the reserved segments as well.
@@ -39,8 +39,8 @@ pub(super) enum Rank {
     Collection,
 }
 
-impl Rank {
-    pub fn of(task: &WriteTask) -> Self {
+impl WritePriority {
+    pub fn for_task(task: &WriteTask) -> Self {
         if task.urgent {
             Self::Urgent
         } else {
@@ -50,12 +50,12 @@ impl Rank {
 }
 
 /// Why a record found no place.
-pub(super) enum Stop {
+pub(super) enum PlacementError {
     NoSpace,
     Fatal(io::Error),
 }
 
-impl From<io::Error> for Stop {
+impl From<io::Error> for PlacementError {
     fn from(error: io::Error) -> Self {
         Self::Fatal(error)
     }
@@ -63,9 +63,9 @@ impl From<io::Error> for Stop {
 
 impl LogWriter {
     /// Is there room in the active segment for one more record and the end of its batch, and may it go there?
-    pub(super) fn fits(&mut self, payload: usize, rank: Rank) -> bool {
+    pub(super) fn fits(&mut self, payload: usize, rank: WritePriority) -> bool {
         let states = self.groups.len() * (HEADER + STATE_PAYLOAD) + END_RECORD;
-        let kept = if rank == Rank::State {
+        let kept = if rank == WritePriority::State {
             0
         } else {
             (states as u64).next_multiple_of(BLOCK)
@@ -75,23 +75,27 @@ impl LogWriter {
         let Some(active) = &mut self.active else {
             return false;
         };
-        if active.reserved && rank == Rank::Normal {
-            active.reserved = !self.segments.0.reserve_is_whole();
+        if active.reserved && rank == WritePriority::Normal {
+            active.reserved = !self.segments.0.has_full_reserve();
         }
-        (rank != Rank::Normal || !active.reserved) && active.tail + needed <= capacity
+        (rank != WritePriority::Normal || !active.reserved) && active.tail + needed <= capacity
     }
 
     /// Begins a new segment when the active one has no room. Only called with an empty batch in that case.
-    pub(super) fn make_room(&mut self, payload: usize, rank: Rank) -> Result<(), Stop> {
+    pub(super) fn make_room(
+        &mut self,
+        payload: usize,
+        rank: WritePriority,
+    ) -> Result<(), PlacementError> {
         if self.fits(payload, rank) {
             return Ok(());
         }
         if self.active.as_ref().is_some_and(|active| active.fresh) {
             // A fresh one is too small only for a record beyond `max_entry_bytes`, or is reserved.
-            return Err(Stop::NoSpace);
+            return Err(PlacementError::NoSpace);
         }
         let Some((spare, reserved)) = self.segments.0.take_spare(rank)? else {
-            return Err(Stop::NoSpace);
+            return Err(PlacementError::NoSpace);
         };
         let shared = &self.segments.0;
         let id = self.next_segment;
@@ -99,9 +103,9 @@ impl LogWriter {
         if let Err(error) = shared.disk.rename(&from, &to) {
             shared.lock().spares.ready.push(spare);
             return Err(if is_no_space(&error) {
-                Stop::NoSpace
+                PlacementError::NoSpace
             } else {
-                Stop::Fatal(error)
+                PlacementError::Fatal(error)
             });
         }
         // Before the first byte: a crash must not bring back the file under its old name with new content.
@@ -118,7 +122,7 @@ impl LogWriter {
         table.active = Some(id);
         table.active_durable = false;
         drop(table);
-        self.active = Some(Active {
+        self.active = Some(ActiveSegment {
             id,
             file: spare.file,
             tail: 0,
@@ -151,7 +155,7 @@ impl LogWriter {
             });
             self.add_due_states(true);
         } else {
-            let wanted = self.segments.0.lock().wants_state();
+            let wanted = self.segments.0.lock().needs_state_records();
             self.add_due_states(wanted);
         }
     }
@@ -164,15 +168,23 @@ impl LogWriter {
         let head = self.active.as_ref().is_some_and(|active| active.fresh);
         let mut table = self.segments.0.lock();
         if head {
-            for group in table.forget_gone() {
+            for group in table.prune_removed_replicas() {
                 self.groups.remove(&group);
             }
         }
-        for (group, truncated) in &table.wanted {
-            self.groups.entry(*group).or_default().adopt(*truncated);
+        for (group, truncated) in &table.requested_truncations {
+            self.groups
+                .entry(*group)
+                .or_default()
+                .apply_truncation(*truncated);
         }
         let stale = |group: &u32, state: &GroupState| {
-            table.durable.get(group).copied().unwrap_or_default() < state.truncated
+            table
+                .durable_truncations
+                .get(group)
+                .copied()
+                .unwrap_or_default()
+                < state.truncated
         };
         let due: Vec<(u32, GroupState)> = self
             .groups
@@ -182,7 +194,7 @@ impl LogWriter {
             .collect();
         drop(table);
         for (group, state) in due {
-            if head || self.fits(STATE_PAYLOAD, Rank::State) {
+            if head || self.fits(STATE_PAYLOAD, WritePriority::State) {
                 self.batch.state(group, &state);
             }
         }
@@ -198,7 +210,7 @@ impl GroupState {
     }
 
     /// Takes over a truncation; one beyond the end empties the group's log.
-    pub fn adopt(&mut self, truncated: (u64, u64)) {
+    pub fn apply_truncation(&mut self, truncated: (u64, u64)) {
         self.truncated = self.truncated.max(truncated);
         self.last = self.last.max(truncated.0);
         self.hard_state.commit = self.hard_state.commit.max(truncated.0);
@@ -207,7 +219,7 @@ impl GroupState {
 
 /// Room that the head of a segment needs besides one largest entry, bytes: header, STATE of 256 shards and the control
 /// group, hard states and the end.
-pub(super) const HEAD_ROOM: u64 = 2 * BLOCK
+pub(super) const SEGMENT_OVERHEAD: u64 = 2 * BLOCK
     + 257 * (HEADER + STATE_PAYLOAD) as u64
     + 4 * (HEADER + HARD_STATE_PAYLOAD) as u64
     + END_RECORD as u64;

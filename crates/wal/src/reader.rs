@@ -27,7 +27,9 @@ impl LogReader {
             _ => (Some(EntryKind::Normal), Bytes::new()),
         };
         let Some(kind) = kind else {
-            return Err(self.bad(location, "another record stands where the entry should"));
+            return Err(
+                self.corruption_error(location, "another record stands where the entry should")
+            );
         };
         Ok(Entry {
             index,
@@ -52,17 +54,17 @@ impl LogReader {
                     segment: location.segment,
                 });
             }
-            Err(source) => return Err(self.io(location, source)),
+            Err(source) => return Err(self.io_error(location, source)),
         };
         let payload_len = location.context_len as usize + location.data_len as usize;
         let mut bytes = vec![0; HEADER + payload_len];
         match file.read_at(&mut bytes, u64::from(location.offset)) {
             Ok(read) if read == bytes.len() => {}
-            Ok(_) => return Err(self.bad(location, "the file ends inside the record")),
-            Err(source) => return Err(self.io(location, source)),
+            Ok(_) => return Err(self.corruption_error(location, "the file ends inside the record")),
+            Err(source) => return Err(self.io_error(location, source)),
         }
         let Some(header) = RecordHeader::decode(&bytes) else {
-            return Err(self.bad(location, "the record's header fails its checksum"));
+            return Err(self.corruption_error(location, "the record's header fails its checksum"));
         };
         // Whoever asks by the group's number means the replica that he has the location from.
         let right = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody)
@@ -71,10 +73,12 @@ impl LogReader {
             && header.context_len == location.context_len
             && header.len as usize == payload_len;
         if !right {
-            return Err(self.bad(location, "another record stands where the entry should"));
+            return Err(
+                self.corruption_error(location, "another record stands where the entry should")
+            );
         }
         if crc32c::crc32c(&bytes[HEADER..]) != header.payload_crc {
-            return Err(self.bad(location, "the entry fails its checksum"));
+            return Err(self.corruption_error(location, "the entry fails its checksum"));
         }
         let mut payload = Bytes::from(bytes).slice(HEADER..);
         let context = payload.split_to(location.context_len as usize);
@@ -96,7 +100,10 @@ impl LogReader {
             Some(end) if end as usize <= data.len() => {
                 Ok(data.slice(offset as usize..end as usize))
             }
-            _ => Err(self.bad(location, "the reference reaches beyond the entry's data")),
+            _ => {
+                Err(self
+                    .corruption_error(location, "the reference reaches beyond the entry's data"))
+            }
         }
     }
 
@@ -105,12 +112,12 @@ impl LogReader {
         self.segments.clone()
     }
 
-    pub(super) fn bad(&self, location: Location, what: &'static str) -> ReadError {
+    pub(super) fn corruption_error(&self, location: Location, what: &'static str) -> ReadError {
         let Location {
             segment, offset, ..
         } = location;
         // Whoever reads while a segment is recycled sees the next segment's bytes.
-        match self.segments.0.holds(segment) {
+        match self.segments.0.has_segment(segment) {
             true => ReadError::Corrupt {
                 segment,
                 offset,
@@ -120,11 +127,11 @@ impl LogReader {
         }
     }
 
-    fn io(&self, location: Location, source: std::io::Error) -> ReadError {
+    fn io_error(&self, location: Location, source: std::io::Error) -> ReadError {
         let Location {
             segment, offset, ..
         } = location;
-        match self.segments.0.holds(segment) {
+        match self.segments.0.has_segment(segment) {
             true => ReadError::Io {
                 segment,
                 offset,

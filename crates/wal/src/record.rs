@@ -22,7 +22,7 @@ pub(super) const VERSION: u16 = 1;
 /// First bytes of every segment file.
 const MAGIC: [u8; 8] = *b"postroad";
 /// Where the segment header's checksum stands. Between the fields and here is room for a wrapped key and its id.
-const SEGMENT_CRC_AT: usize = BLOCK as usize - 4;
+const SEGMENT_CRC_OFFSET: usize = BLOCK as usize - 4;
 
 /// What a record is; the numbers are those on disk. 4 and 5 are kept for suffix truncation and
 /// snapshots; a snapshot that replaced a group's log shows as a STATE whose truncation is also its last entry.
@@ -58,7 +58,7 @@ impl RecordType {
     }
 
     /// Says that a record's payload fails its checksum.
-    pub fn flaw(self) -> &'static str {
+    pub fn checksum_error(self) -> &'static str {
         match self {
             Self::Entry => "the payload of an entry fails its checksum",
             Self::HardState => "the payload of a HARDSTATE fails its checksum",
@@ -204,7 +204,7 @@ pub(super) struct SegmentHeader {
 
 /// The first block of a segment, read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum HeaderRead {
+pub(super) enum DecodedHeader {
     Valid(SegmentHeader),
     Invalid,
     Version(u32),
@@ -223,25 +223,25 @@ impl SegmentHeader {
         out[64..72].copy_from_slice(&self.capacity.to_le_bytes());
         out[72..80].copy_from_slice(&self.durable.0.to_le_bytes());
         out[80..88].copy_from_slice(&self.durable.1.to_le_bytes());
-        let crc = crc32c::crc32c(&out[..SEGMENT_CRC_AT]);
-        out[SEGMENT_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c::crc32c(&out[..SEGMENT_CRC_OFFSET]);
+        out[SEGMENT_CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
-    pub fn decode(bytes: &[u8]) -> HeaderRead {
+    pub fn decode(bytes: &[u8]) -> DecodedHeader {
         let whole = bytes.len() == BLOCK as usize
             && bytes[0..8] == MAGIC
-            && crc32c::crc32c(&bytes[..SEGMENT_CRC_AT]) == u32_at(bytes, SEGMENT_CRC_AT);
+            && crc32c::crc32c(&bytes[..SEGMENT_CRC_OFFSET]) == u32_at(bytes, SEGMENT_CRC_OFFSET);
         if !whole {
-            return HeaderRead::Invalid;
+            return DecodedHeader::Invalid;
         }
         let version = u32_at(bytes, 8);
         if version != u32::from(VERSION) {
-            return HeaderRead::Version(version);
+            return DecodedHeader::Version(version);
         }
         let mut cluster = [0; 16];
         cluster.copy_from_slice(&bytes[32..48]);
-        HeaderRead::Valid(Self {
+        DecodedHeader::Valid(Self {
             segment: u64_at(bytes, 16),
             generation: u32_at(bytes, 12),
             created_ms: u64_at(bytes, 24),

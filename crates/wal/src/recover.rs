@@ -8,22 +8,22 @@ use std::sync::Arc;
 use super::error::is_unreadable;
 use super::planted::{Mutation, planted};
 use super::record::{
-    BLOCK, HeaderRead, Position, RecordType, STATE_PAYLOAD, SegmentHeader, VERSION, segment_id,
+    BLOCK, DecodedHeader, Position, RecordType, STATE_PAYLOAD, SegmentHeader, VERSION, segment_id,
     segment_name, u64_at,
 };
 use super::replay::Replay;
-use super::scan::{Flaw, Scan, ScannedBatch, ScannedRecord, Window};
+use super::scan::{RecordDefect, Scan, ScannedBatch, ScannedRecord, Window};
 use super::{
-    Damaged, Disk, DiskFile, EntryKind, HardState, Location, LogConfig, OpenError, RecoveredEntry,
-    RecoveredGroup,
+    DamagedEntry, Disk, DiskFile, EntryKind, HardState, Location, LogConfig, OpenError,
+    RecoveredEntry, RecoveredGroup,
 };
 
 /// What the directory holds, before anything in it is changed.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct RecoveryScan {
     pub replays: BTreeMap<u32, Replay>,
     /// Segments that count.
-    pub segments: BTreeMap<u64, Read>,
+    pub segments: BTreeMap<u64, RecoveredSegment>,
     /// Begun, but nothing in them was ever acknowledged.
     pub unused: Vec<(u64, Arc<dyn DiskFile>)>,
     /// Where the last segment goes on; the offset is 0 when not even its head counts.
@@ -32,19 +32,19 @@ pub(super) struct Found {
     /// whatever a crash left behind the end of the one before.
     pub durable: Option<Position>,
     /// The last segment was made with another size and is not continued.
-    pub other_size: bool,
+    pub capacity_differs: bool,
     pub last_segment: u64,
     pub last_batch: u64,
     /// Replicas that this node does not have any more.
-    pub gone: Vec<u32>,
+    pub removed_replicas: Vec<u32>,
     pub torn_bytes: u64,
     /// Entries whose payload is damaged in batches that were durable.
-    pub damaged: Vec<Damaged>,
+    pub damaged: Vec<DamagedEntry>,
 }
 
 /// A segment that counts.
 #[derive(Debug)]
-pub(super) struct Read {
+pub(super) struct RecoveredSegment {
     pub file: Arc<dyn DiskFile>,
     /// Highest index of each group in it.
     pub last: BTreeMap<u32, u64>,
@@ -58,7 +58,7 @@ struct Candidate {
     file: Arc<dyn DiskFile>,
     header: Option<SegmentHeader>,
     /// Why there is no header.
-    flaw: &'static str,
+    header_error: &'static str,
 }
 
 /// Reads the segments of a log.
@@ -71,15 +71,15 @@ pub(super) struct Recovery<'a> {
 
 impl Recovery<'_> {
     /// Reads everything; changes nothing.
-    pub fn read(&self) -> Result<Found, OpenError> {
+    pub fn read(&self) -> Result<RecoveryScan, OpenError> {
         let candidates = self.candidates()?;
-        let mut found = Found {
+        let mut found = RecoveryScan {
             last_segment: candidates.last().map_or(0, |last| last.id),
-            ..Found::default()
+            ..RecoveryScan::default()
         };
         for (at, candidate) in candidates.iter().enumerate() {
             let Some(header) = &candidate.header else {
-                self.refuse_if_durable(&candidates[at..], 0, &candidate.flaw)?;
+                self.fail_if_durable(&candidates[at..], 0, &candidate.header_error)?;
                 found.unused = candidates[at..]
                     .iter()
                     .map(|unused| (unused.id, unused.file.clone()))
@@ -105,9 +105,9 @@ impl Recovery<'_> {
                     return Err(self.corrupt(candidate.id, reached, what));
                 }
                 (Some(_), _) | (None, None) => {}
-                (None, Some(flaw)) => self.refuse_if_durable(witnesses, reached, &flaw)?,
+                (None, Some(flaw)) => self.fail_if_durable(witnesses, reached, &flaw)?,
             }
-            found.other_size = header.capacity != self.capacity;
+            found.capacity_differs = header.capacity != self.capacity;
             found.tail = Some((candidate.id, if reached == BLOCK { 0 } else { reached }));
             if reached > BLOCK {
                 found.durable = found.tail;
@@ -144,9 +144,9 @@ impl Recovery<'_> {
                 read => read.map_err(self.io("read", &name))?,
             };
             let header = match SegmentHeader::decode(&block[..read]) {
-                HeaderRead::Valid(header) if header.segment == id => Some(header),
-                HeaderRead::Valid(_) | HeaderRead::Invalid => None,
-                HeaderRead::Version(version) => {
+                DecodedHeader::Valid(header) if header.segment == id => Some(header),
+                DecodedHeader::Valid(_) | DecodedHeader::Invalid => None,
+                DecodedHeader::Version(version) => {
                     let dir = self.dir.to_owned();
                     return Err(OpenError::Version {
                         dir,
@@ -161,7 +161,7 @@ impl Recovery<'_> {
                 id,
                 file,
                 header,
-                flaw,
+                header_error: flaw,
             });
         }
         self.disk
@@ -195,8 +195,8 @@ impl Recovery<'_> {
         candidate: &Candidate,
         end: Option<u64>,
         witnesses: &[Candidate],
-        found: &mut Found,
-    ) -> Result<(u64, Option<Flaw>), OpenError> {
+        found: &mut RecoveryScan,
+    ) -> Result<(u64, Option<RecordDefect>), OpenError> {
         let name = segment_name(candidate.id);
         let mut last = BTreeMap::new();
         let mut window = Window::new(candidate.file.as_ref()).map_err(self.io("read", &name))?;
@@ -216,7 +216,7 @@ impl Recovery<'_> {
                         && self.durable_claim(witnesses, at)?.is_none()
                     {
                         found.torn_bytes = torn - at;
-                        flaw = Some(Flaw::torn_payload());
+                        flaw = Some(RecordDefect::torn_payload());
                         break;
                     }
                     self.replay_batch(candidate.id, &batch, found, &mut last)?;
@@ -234,7 +234,7 @@ impl Recovery<'_> {
             }
         }
         let file = candidate.file.clone();
-        let read = Read {
+        let read = RecoveredSegment {
             file,
             last,
             end: at,
@@ -245,7 +245,7 @@ impl Recovery<'_> {
 
     /// The first invalid record stands at `offset` of the first candidate. When anything written later says that it was
     /// durable, it is damage and never a torn tail.
-    fn refuse_if_durable(
+    fn fail_if_durable(
         &self,
         candidates: &[Candidate],
         offset: u64,
@@ -282,7 +282,7 @@ impl Recovery<'_> {
             let mut window =
                 Window::new(candidate.file.as_ref()).map_err(self.io("read", &name))?;
             let claim = window
-                .durable_claims(candidate.id, from)
+                .max_durable_position(candidate.id, from)
                 .map_err(self.io("read", &name))?;
             let claim = claim.max(candidate.header.map(|header| header.durable));
             if let Some(claim) = claim.filter(|claim| *claim > (first.id, offset)) {
@@ -297,13 +297,13 @@ impl Recovery<'_> {
         &self,
         segment: u64,
         batch: &ScannedBatch,
-        found: &mut Found,
+        found: &mut RecoveryScan,
         last: &mut BTreeMap<u32, u64>,
     ) -> Result<(), OpenError> {
         for record in &batch.records {
             let header = &record.header;
             if record.damaged {
-                found.damaged.push(Damaged {
+                found.damaged.push(DamagedEntry {
                     group: header.group,
                     index: header.index,
                     term: header.term,
@@ -339,7 +339,11 @@ impl Recovery<'_> {
                 }
                 // Shorter than any version wrote them, under a valid checksum: not ours.
                 RecordType::HardState | RecordType::State => {
-                    return Err(self.corrupt(segment, record.offset, header.kind.flaw().into()));
+                    return Err(self.corrupt(
+                        segment,
+                        record.offset,
+                        header.kind.checksum_error().into(),
+                    ));
                 }
                 RecordType::RelocatedBody | RecordType::DurableMark | RecordType::BatchEnd => {}
             }
@@ -349,18 +353,18 @@ impl Recovery<'_> {
 
     /// Sorts the damage: what no group's log holds any more and what can be mended is kept for whoever needs the body; an
     /// entry that is to be applied again, or a change of membership, is more than that.
-    pub fn judge_damage(
+    pub fn filter_repairable(
         &self,
-        damaged: Vec<Damaged>,
+        damaged: Vec<DamagedEntry>,
         groups: &BTreeMap<u32, RecoveredGroup>,
-    ) -> Result<Vec<Damaged>, OpenError> {
-        let mut mendable = Vec::new();
+    ) -> Result<Vec<DamagedEntry>, OpenError> {
+        let mut repairable = Vec::new();
         for it in damaged {
             let Some(group) = groups.get(&it.group) else {
                 continue;
             };
             if it.copy {
-                mendable.push(it);
+                repairable.push(it);
                 continue;
             }
             let gone = it.index <= group.truncated.0;
@@ -373,7 +377,7 @@ impl Recovery<'_> {
             let applied = self.config.applied.get(&it.group).copied().unwrap_or(0);
             let needed = entry.is_some_and(|entry| entry.kind != EntryKind::Normal);
             if it.index > applied || needed {
-                let why = if needed {
+                let reason = if needed {
                     "it changes the group's members".to_owned()
                 } else {
                     format!(
@@ -381,14 +385,14 @@ impl Recovery<'_> {
                     )
                 };
                 let what = format!(
-                    "the payload of entry {} of group {} fails its checksum or cannot be read, and {why}",
+                    "the payload of entry {} of group {} fails its checksum or cannot be read, and {reason}",
                     it.index, it.group
                 );
                 return Err(self.corrupt(it.location.segment, it.location.offset.into(), what));
             }
-            mendable.push(it);
+            repairable.push(it);
         }
-        Ok(mendable)
+        Ok(repairable)
     }
 
     /// The error for damage in a segment.

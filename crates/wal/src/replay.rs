@@ -14,7 +14,7 @@ pub(super) struct Replay {
 impl Replay {
     /// An entry; one at or below the last truncates what followed.
     pub fn entry(&mut self, entry: RecoveredEntry) {
-        self.cut_after(entry.index - 1);
+        self.truncate_after(entry.index - 1);
         // After a gap (its segment is recycled) all before it is truncated, which `finish` verifies.
         if self
             .entries
@@ -31,7 +31,7 @@ impl Replay {
     pub fn state(&mut self, hard_state: HardState, truncated: (u64, u64), last: u64) {
         self.hard_state = hard_state;
         self.truncated = self.truncated.max(truncated);
-        self.cut_after(last);
+        self.truncate_after(last);
         self.last = last;
         let gone = self
             .entries
@@ -69,7 +69,7 @@ impl Replay {
         Ok(group)
     }
 
-    fn cut_after(&mut self, index: u64) {
+    fn truncate_after(&mut self, index: u64) {
         let keep = self.entries.partition_point(|entry| entry.index <= index);
         self.entries.truncate(keep);
     }

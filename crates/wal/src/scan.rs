@@ -19,11 +19,11 @@ pub(super) struct Window<'a> {
     start: u64,
     /// The device refused a read: from now on no more is asked of it at once than is needed, or a sector that cannot be read
     /// would hide a mebibyte before it.
-    cautious: bool,
+    read_ahead_disabled: bool,
 }
 
 /// What a view gives back.
-enum Octets<'a> {
+enum RangeRead<'a> {
     Read(&'a [u8]),
     /// The file ends before.
     End,
@@ -66,37 +66,40 @@ pub(super) enum Scan {
     /// A whole batch.
     Batch(ScannedBatch),
     /// Not a batch; `valid_until` is the offset of the first invalid record, equal to the start when nothing is valid.
-    Invalid { valid_until: u64, flaw: Flaw },
+    Invalid {
+        valid_until: u64,
+        flaw: RecordDefect,
+    },
 }
 
 /// What is wrong with bytes that should be a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Flaw {
-    what: &'static str,
+pub(super) struct RecordDefect {
+    message: &'static str,
     /// Group and index, where a valid header names them.
-    of: Option<(u32, u64)>,
+    entry: Option<(u32, u64)>,
     /// Group and index of the last valid entry before it in its batch.
-    after: Option<(u32, u64)>,
+    previous_entry: Option<(u32, u64)>,
 }
 
-impl Flaw {
+impl RecordDefect {
     /// The payload of an entry in an otherwise whole batch.
-    pub fn torn_payload() -> Flaw {
-        Flaw {
-            what: RecordType::Entry.flaw(),
-            of: None,
-            after: None,
+    pub fn torn_payload() -> RecordDefect {
+        RecordDefect {
+            message: RecordType::Entry.checksum_error(),
+            entry: None,
+            previous_entry: None,
         }
     }
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for RecordDefect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.what)?;
-        if let Some((group, index)) = self.of {
+        f.write_str(self.message)?;
+        if let Some((group, index)) = self.entry {
             write!(f, ", group {group}, index {index}")?;
         }
-        if let Some((group, index)) = self.after {
+        if let Some((group, index)) = self.previous_entry {
             write!(f, " (right after entry {index} of group {group})")?;
         }
         Ok(())
@@ -110,7 +113,7 @@ impl<'a> Window<'a> {
             size: file.size()?,
             buffer: Vec::new(),
             start: 0,
-            cautious: false,
+            read_ahead_disabled: false,
         })
     }
 
@@ -121,12 +124,12 @@ impl<'a> Window<'a> {
         }
         let held = self.start..=self.start + self.buffer.len() as u64;
         if !(held.contains(&at) && held.contains(&(at + len as u64))) {
-            let mut read = match self.cautious {
+            let mut read = match self.read_ahead_disabled {
                 false => self.fill(at, len.max(WINDOW)),
                 true => self.fill(at, len),
             };
-            if read.as_ref().is_err_and(is_unreadable) && !self.cautious {
-                self.cautious = true;
+            if read.as_ref().is_err_and(is_unreadable) && !self.read_ahead_disabled {
+                self.read_ahead_disabled = true;
                 read = self.fill(at, len);
             }
             if read? < len {
@@ -148,11 +151,11 @@ impl<'a> Window<'a> {
     }
 
     /// The same, and what the device refuses to give is an answer and no error.
-    fn octets(&mut self, at: u64, len: usize) -> io::Result<Octets<'_>> {
+    fn read_range(&mut self, at: u64, len: usize) -> io::Result<RangeRead<'_>> {
         match self.get(at, len) {
-            Ok(Some(octets)) => Ok(Octets::Read(octets)),
-            Ok(None) => Ok(Octets::End),
-            Err(error) if is_unreadable(&error) => Ok(Octets::Unreadable),
+            Ok(Some(octets)) => Ok(RangeRead::Read(octets)),
+            Ok(None) => Ok(RangeRead::End),
+            Err(error) if is_unreadable(&error) => Ok(RangeRead::Unreadable),
             Err(error) => Err(error),
         }
     }
@@ -172,13 +175,17 @@ impl<'a> Window<'a> {
                 let of = of.map(|header| (header.group, header.index));
                 Ok(Scan::Invalid {
                     valid_until: at,
-                    flaw: Flaw { what, of, after },
+                    flaw: RecordDefect {
+                        message: what,
+                        entry: of,
+                        previous_entry: after,
+                    },
                 })
             };
-            let bytes = match self.octets(at, HEADER)? {
-                Octets::Read(bytes) => bytes,
-                Octets::End => return invalid("the file ends inside a batch", None),
-                Octets::Unreadable => {
+            let bytes = match self.read_range(at, HEADER)? {
+                RangeRead::Read(bytes) => bytes,
+                RangeRead::End => return invalid("the file ends inside a batch", None),
+                RangeRead::Unreadable => {
                     return invalid("the device refuses to read a record's header (EIO)", None);
                 }
             };
@@ -191,11 +198,11 @@ impl<'a> Window<'a> {
                 return invalid("a record of another batch stands there", None);
             }
             let body = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody);
-            let payload = match self.octets(at + HEADER as u64, header.len as usize)? {
-                Octets::Read(payload) => payload,
-                Octets::End => return invalid("the file ends inside a record", Some(&header)),
-                Octets::Unreadable if body => &[],
-                Octets::Unreadable => {
+            let payload = match self.read_range(at + HEADER as u64, header.len as usize)? {
+                RangeRead::Read(payload) => payload,
+                RangeRead::End => return invalid("the file ends inside a record", Some(&header)),
+                RangeRead::Unreadable if body => &[],
+                RangeRead::Unreadable => {
                     let what = "the device refuses to read a record of the log's own (EIO)";
                     return invalid(what, Some(&header));
                 }
@@ -203,7 +210,7 @@ impl<'a> Window<'a> {
             let whole = payload.len() == header.len as usize;
             let damaged = !whole || crc32c::crc32c(payload) != header.payload_crc;
             if damaged && !body {
-                return invalid(header.kind.flaw(), Some(&header));
+                return invalid(header.kind.checksum_error(), Some(&header));
             }
             let next = at + HEADER as u64 + u64::from(header.len);
             if header.kind == RecordType::BatchEnd {
@@ -235,7 +242,7 @@ impl<'a> Window<'a> {
     }
 
     /// The furthest `durable` that any valid batch at or after `from` claims.
-    pub fn durable_claims(
+    pub fn max_durable_position(
         &mut self,
         segment: u64,
         from: u64,

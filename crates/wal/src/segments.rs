@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use super::record::collected_name;
 use super::spare::Spares;
-use super::{Disk, DiskFile, DiskUse, GONE, SegmentInfo};
+use super::{Disk, DiskFile, DiskUsage, REMOVED_REPLICA, SegmentInfo};
 
 /// Segment files that readers keep open at most; beyond it all are closed and opened again as needed.
 const OPEN_FILES: usize = 512;
@@ -32,9 +32,9 @@ pub(super) struct Shared {
     /// Length of a segment file, bytes.
     pub capacity: u64,
     pub disk_bytes: Option<u64>,
-    pub table: Mutex<Table>,
+    pub table: Mutex<SegmentTable>,
     /// Signalled when the filler hands a spare back.
-    pub returned: Condvar,
+    pub spare_returned: Condvar,
     /// Wakes the thread that prepares spares; None without one.
     pub wake: Option<SyncSender<()>>,
     /// Bytes flushed so far, by which the filler knows whether the disk is busy.
@@ -43,16 +43,16 @@ pub(super) struct Shared {
 
 /// The state of all segments.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct SegmentTable {
     pub segments: BTreeMap<u64, Segment>,
     /// The segment that is written into; all others are sealed.
     pub active: Option<u64>,
     /// True once the first batch of the active segment, with its STATE records, is durable.
     pub active_durable: bool,
     /// Truncations that owners asked for.
-    pub wanted: BTreeMap<u32, (u64, u64)>,
+    pub requested_truncations: BTreeMap<u32, (u64, u64)>,
     /// Truncations that a durable STATE record says.
-    pub durable: BTreeMap<u32, (u64, u64)>,
+    pub durable_truncations: BTreeMap<u32, (u64, u64)>,
     /// Released by the owner of the live counters, not yet recycled.
     pub released: BTreeSet<u64>,
     /// Not to be recycled, whatever lives: who wants them, and which.
@@ -91,7 +91,7 @@ impl Segments {
     /// The last index and term of `group` that is logically gone; the next STATE record says so. Never goes back.
     pub fn set_truncated(&self, group: u32, truncated: (u64, u64)) {
         let mut table = self.0.lock();
-        let wanted = table.wanted.entry(group).or_default();
+        let wanted = table.requested_truncations.entry(group).or_default();
         *wanted = (*wanted).max(truncated);
     }
 
@@ -109,15 +109,15 @@ impl Segments {
     }
 
     /// Keeps segments from being recycled until [`Segments::unpin`], even released ones: a snapshot is read from them, or
-    /// was written into them and is not referred to yet. Adds to what `who` has pinned before.
-    pub fn pin(&self, who: u64, segments: impl IntoIterator<Item = u64>) {
+    /// was written into them and is not referred to yet. Adds to what `owner` has pinned before.
+    pub fn pin(&self, owner: u64, segments: impl IntoIterator<Item = u64>) {
         let mut table = self.0.lock();
-        table.pins.entry(who).or_default().extend(segments);
+        table.pins.entry(owner).or_default().extend(segments);
     }
 
-    /// `who` needs its segments no longer.
-    pub fn unpin(&self, who: u64) {
-        let known = self.0.lock().pins.remove(&who).is_some();
+    /// `owner` needs its segments no longer.
+    pub fn unpin(&self, owner: u64) {
+        let known = self.0.lock().pins.remove(&owner).is_some();
         if known {
             self.0.wake();
         }
@@ -131,7 +131,7 @@ impl Segments {
                 && !table.released.contains(id)
                 && !segment.open
                 && !table.is_pinned(*id)
-                && covers(&table.wanted, segment)
+                && covers(&table.requested_truncations, segment)
         };
         table
             .segments
@@ -143,17 +143,17 @@ impl Segments {
 
     /// Octets of log that are kept for followers that lag, and for nothing else: of sealed segments of the Raft log whose
     /// entries are all applied durably (`applied`, the index of each group) and not all truncated, what does not live.
-    /// `lives` says how many octets of a segment do; a few parked messages in each segment must not hide the rest.
+    /// `live_bytes` says how many octets of a segment do; a few parked messages in each segment must not hide the rest.
     pub fn kept_for_followers(
         &self,
         applied: &BTreeMap<u32, u64>,
-        lives: impl Fn(u64) -> u64,
+        live_bytes: impl Fn(u64) -> u64,
     ) -> u64 {
         let table = self.0.lock();
         let done = |segment: &Segment| {
-            let of = |group: &u32| match table.wanted.get(group) {
+            let of = |group: &u32| match table.requested_truncations.get(group) {
                 // Of a replica that is gone nothing will ever be applied again.
-                Some(&GONE) => u64::MAX,
+                Some(&REMOVED_REPLICA) => u64::MAX,
                 _ => applied.get(group).copied().unwrap_or(0),
             };
             segment.last.iter().all(|(group, last)| of(group) >= *last)
@@ -162,9 +162,9 @@ impl Segments {
             segment.generation == 0
                 && table.active != Some(**id)
                 && done(segment)
-                && !covers(&table.wanted, segment)
+                && !covers(&table.requested_truncations, segment)
         });
-        kept.map(|(id, _)| self.0.capacity.saturating_sub(lives(*id)))
+        kept.map(|(id, _)| self.0.capacity.saturating_sub(live_bytes(*id)))
             .sum()
     }
 
@@ -175,14 +175,14 @@ impl Segments {
             id: *id,
             generation: segment.generation,
             sealed: table.active != Some(*id) && !segment.open,
-            truncated: !table.is_pinned(*id) && covers(&table.wanted, segment),
+            truncated: !table.is_pinned(*id) && covers(&table.requested_truncations, segment),
             last: segment.last.clone(),
         };
         table.segments.iter().map(info).collect()
     }
 
     /// How much room there is. Asks the file system, so a call costs a few microseconds.
-    pub fn disk(&self) -> DiskUse {
+    pub fn disk(&self) -> DiskUsage {
         self.0.disk_use(&self.0.lock())
     }
 
@@ -217,7 +217,7 @@ fn covers(truncated: &BTreeMap<u32, (u64, u64)>, segment: &Segment) -> bool {
         .all(|(group, last)| truncated.get(group).is_some_and(|(index, _)| index >= last))
 }
 
-impl Table {
+impl SegmentTable {
     fn is_pinned(&self, id: u64) -> bool {
         self.pins.values().any(|pinned| pinned.contains(&id))
     }
@@ -232,7 +232,7 @@ impl Table {
                 && self.segments.get(id).is_some_and(|segment| {
                     segment.generation > 0
                         || active.is_some_and(|active| *id < active)
-                            && covers(&self.durable, segment)
+                            && covers(&self.durable_truncations, segment)
                 })
         };
         let ids: Vec<u64> = self.released.iter().copied().filter(ready).collect();
@@ -244,24 +244,26 @@ impl Table {
     }
 
     /// Replicas that are gone and of which no segment holds anything any more: nothing has to be said of them.
-    pub fn forget_gone(&mut self) -> Vec<u32> {
+    pub fn prune_removed_replicas(&mut self) -> Vec<u32> {
         let held = |group: &u32| self.segments.values().any(|s| s.last.contains_key(group));
-        let wanted = self.wanted.iter();
+        let wanted = self.requested_truncations.iter();
         let gone: Vec<u32> = wanted
-            .filter(|(group, truncated)| **truncated == GONE && !held(group))
+            .filter(|(group, truncated)| **truncated == REMOVED_REPLICA && !held(group))
             .map(|(group, _)| *group)
             .collect();
         for group in &gone {
-            self.wanted.remove(group);
-            self.durable.remove(group);
+            self.requested_truncations.remove(group);
+            self.durable_truncations.remove(group);
         }
         gone
     }
 
     /// Does a released segment wait for STATE records that are not written yet?
-    pub fn wants_state(&self) -> bool {
-        let waits =
-            |segment: &Segment| covers(&self.wanted, segment) && !covers(&self.durable, segment);
+    pub fn needs_state_records(&self) -> bool {
+        let waits = |segment: &Segment| {
+            covers(&self.requested_truncations, segment)
+                && !covers(&self.durable_truncations, segment)
+        };
         self.released
             .iter()
             .any(|id| self.segments.get(id).is_some_and(waits))
@@ -269,7 +271,7 @@ impl Table {
 }
 
 impl Shared {
-    pub fn lock(&self) -> MutexGuard<'_, Table> {
+    pub fn lock(&self) -> MutexGuard<'_, SegmentTable> {
         // The table is changed by assignments that cannot stop half way, so a panic elsewhere leaves it usable.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -325,12 +327,12 @@ impl Shared {
     }
 
     /// Is the segment still one that holds records?
-    pub fn holds(&self, id: u64) -> bool {
+    pub fn has_segment(&self, id: u64) -> bool {
         self.lock().segments.contains_key(&id)
     }
 
     /// Space in bytes: (limit, free). Spares are free.
-    fn space(&self, table: &Table) -> (u64, u64) {
+    fn space(&self, table: &SegmentTable) -> (u64, u64) {
         let (fs_free, fs_total) = self.disk.space(&self.dir).unwrap_or((0, 0));
         let limit = self
             .disk_bytes
@@ -341,17 +343,17 @@ impl Shared {
     }
 
     /// May another segment file be made?
-    pub fn may_grow(&self, table: &Table) -> bool {
+    pub fn may_grow(&self, table: &SegmentTable) -> bool {
         let (_, free) = self.space(table);
         free >= (table.spares.count() as u64 + 1) * self.capacity
     }
 
-    pub fn disk_use(&self, table: &Table) -> DiskUse {
+    pub fn disk_use(&self, table: &SegmentTable) -> DiskUsage {
         let (limit, free) = self.space(table);
         let used = limit.saturating_sub(free);
         let free_segments = free / self.capacity;
         let reserve = reserve(limit);
-        DiskUse {
+        DiskUsage {
             limit,
             used,
             free_segments,
@@ -367,7 +369,7 @@ impl Shared {
     }
 }
 
-impl DiskUse {
+impl DiskUsage {
     /// Bytes that can still be used before the disk counts as full.
     pub fn room_for_mail(&self) -> u64 {
         let free = self.limit.saturating_sub(self.used);
@@ -387,7 +389,7 @@ mod tests {
     use super::reserve;
 
     #[test]
-    fn the_reserve_is_a_twentieth_and_neither_too_small_nor_absurd() {
+    fn reserve_is_five_percent_within_bounds() {
         let (mib, gib) = (1_u64 << 20, 1_u64 << 30);
         assert_eq!(reserve(64 * mib), 8 * mib);
         assert_eq!(reserve(2 * gib), 256 * mib);

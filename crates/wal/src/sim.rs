@@ -11,28 +11,28 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use self::file::SimFile;
 use super::{Disk, DiskFile};
 
-/// What a disk writes as one; a torn one is cut at a multiple of [`TORN_AT`].
+/// What a disk writes as one; a torn one is cut at a multiple of [`TEAR_GRANULARITY`].
 const SECTOR: usize = 4096;
-const TORN_AT: usize = 512;
+const TEAR_GRANULARITY: usize = 512;
 
 /// The disk; clones share it.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
 }
 
 #[derive(Debug)]
-struct State {
-    chance: u64,
+struct DiskState {
+    rng_state: u64,
     capacity: u64,
     /// Taken by something else, bytes.
-    foreign: u64,
+    foreign_bytes: u64,
     files: Vec<Inode>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    pending: Vec<Change>,
+    pending: Vec<DirChange>,
     /// Handles of an earlier life are dead.
-    life: u64,
+    epoch: u64,
     crash_in: Option<u64>,
     down: bool,
     /// The sync, of a file or a directory, that fails after this many more.
@@ -44,15 +44,15 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Inode {
-    now: Vec<u8>,
+    cached: Vec<u8>,
     durable: Vec<u8>,
     dirty: BTreeSet<usize>,
     /// Sectors of which the page cache has other octets than the device.
-    rotten: BTreeSet<usize>,
+    corrupt_sectors: BTreeSet<usize>,
 }
 
 #[derive(Debug)]
-enum Change {
+enum DirChange {
     Link(PathBuf, usize),
     Unlink(PathBuf),
     Rename(PathBuf, PathBuf),
@@ -61,15 +61,15 @@ enum Change {
 impl SimDisk {
     /// An empty disk of `capacity` bytes; `seed` decides what a crash loses.
     pub fn new(capacity: u64, seed: u64) -> Self {
-        let state = State {
-            chance: seed,
+        let state = DiskState {
+            rng_state: seed,
             capacity,
-            foreign: 0,
+            foreign_bytes: 0,
             files: Vec::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             pending: Vec::new(),
-            life: 0,
+            epoch: 0,
             crash_in: None,
             down: false,
             fail_sync: None,
@@ -100,7 +100,7 @@ impl SimDisk {
     /// [`SimDisk::crash_after`] struck, it was the process that died in the middle of the operation.
     pub fn kill_process(&self) {
         let mut state = self.lock();
-        state.life += 1;
+        state.epoch += 1;
         state.down = false;
         state.crash_in = None;
         state.fail_sync = None;
@@ -130,33 +130,33 @@ impl SimDisk {
 
     /// Every read of any of these octets of a file fails with EIO from now on, until they are written again or the disk is
     /// filled anew. False when there is no such file.
-    pub fn fail_read(&self, path: &Path, octets: Range<u64>) -> bool {
+    pub fn fail_read(&self, path: &Path, range: Range<u64>) -> bool {
         let mut state = self.lock();
         let inode = state.names.get(path).copied();
-        state.unreadable.extend(inode.map(|inode| (inode, octets)));
+        state.unreadable.extend(inode.map(|inode| (inode, range)));
         inode.is_some()
     }
 
     /// Turns over the bits of a byte of the device that `mask` names, and not of the page cache: it is seen once the cache is
     /// dropped. False when there is no such byte.
-    pub fn rot(&self, path: &Path, at: usize, mask: u8) -> bool {
+    pub fn corrupt_on_device(&self, path: &Path, at: usize, mask: u8) -> bool {
         let mut state = self.lock();
         let inode = state.names.get(path).copied();
         let Some(file) = inode.map(|inode| &mut state.files[inode]) else {
             return false;
         };
-        file.rotten.insert(at / SECTOR);
-        let octet = file.durable.get_mut(at);
-        octet.map(|octet| *octet ^= mask).is_some()
+        file.corrupt_sectors.insert(at / SECTOR);
+        let byte = file.durable.get_mut(at);
+        byte.map(|byte| *byte ^= mask).is_some()
     }
 
     /// Something else takes this much of the disk, bytes.
     pub fn set_foreign_bytes(&self, bytes: u64) {
-        self.lock().foreign = bytes;
+        self.lock().foreign_bytes = bytes;
     }
 
     /// Turns one bit of a file over, behind everybody's back. False when there is no such byte.
-    pub fn flip(&self, path: &Path, at: usize) -> bool {
+    pub fn flip_bit(&self, path: &Path, at: usize) -> bool {
         self.damage(path, at, 1)
     }
 
@@ -167,7 +167,7 @@ impl SimDisk {
             return false;
         };
         let file = &mut state.files[inode];
-        let (Some(now), Some(durable)) = (file.now.get_mut(at), file.durable.get_mut(at)) else {
+        let (Some(now), Some(durable)) = (file.cached.get_mut(at), file.durable.get_mut(at)) else {
             return false;
         };
         *now ^= mask;
@@ -179,23 +179,23 @@ impl SimDisk {
     pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let state = self.lock();
         let now =
-            |(path, inode): (&PathBuf, &usize)| (path.clone(), state.files[*inode].now.clone());
+            |(path, inode): (&PathBuf, &usize)| (path.clone(), state.files[*inode].cached.clone());
         state.names.iter().map(now).collect()
     }
 
     /// Puts these files in the place of everything, durably; open files close.
-    pub fn put_back(&self, contents: &BTreeMap<PathBuf, Vec<u8>>) {
+    pub fn restore_contents(&self, contents: &BTreeMap<PathBuf, Vec<u8>>) {
         let mut state = self.lock();
-        state.life += 1;
+        state.epoch += 1;
         state.pending.clear();
         state.files.clear();
         state.names.clear();
         state.unreadable.clear();
-        for (path, octets) in contents {
+        for (path, bytes) in contents {
             let inode = state.files.len();
             state.files.push(Inode {
-                now: octets.clone(),
-                durable: octets.clone(),
+                cached: bytes.clone(),
+                durable: bytes.clone(),
                 ..Inode::default()
             });
             state.names.insert(path.clone(), inode);
@@ -206,28 +206,31 @@ impl SimDisk {
     /// Everything is gone, as on a new disk.
     pub fn wipe(&self) {
         let mut state = self.lock();
-        state.life += 1;
+        state.epoch += 1;
         state.names.clear();
         state.durable_names.clear();
         state.pending.clear();
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts an operation; `Err(())` when the power fails during it.
-    fn step(&self) -> io::Result<(MutexGuard<'_, State>, bool)> {
+    fn step(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
         let mut state = self.lock();
         if state.down {
-            return Err(power());
+            return Err(power_failure());
         }
         let fails = state.crash_in == Some(0);
         state.crash_in = state.crash_in.map(|left| left.saturating_sub(1));
         Ok((state, fails))
     }
 
-    fn change(&self, check: impl FnOnce(&mut State) -> io::Result<Change>) -> io::Result<()> {
+    fn change(
+        &self,
+        check: impl FnOnce(&mut DiskState) -> io::Result<DirChange>,
+    ) -> io::Result<()> {
         let (mut state, fails) = self.step()?;
         let change = check(&mut state)?;
         apply(&mut state.names, &change);
@@ -236,20 +239,20 @@ impl SimDisk {
     }
 
     fn handle(&self, inode: usize) -> Arc<dyn DiskFile> {
-        let life = self.lock().life;
+        let life = self.lock().epoch;
         Arc::new(SimFile {
             disk: self.clone(),
             inode,
-            life,
+            epoch: life,
         })
     }
 }
 
-impl State {
+impl DiskState {
     /// splitmix64: small, and good enough to choose what is lost.
-    fn next(&mut self) -> u64 {
-        self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.chance;
+    fn next_random(&mut self) -> u64 {
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
@@ -257,7 +260,7 @@ impl State {
 
     fn fail<T>(&mut self) -> io::Result<T> {
         self.down = true;
-        Err(power())
+        Err(power_failure())
     }
 
     fn fails_this_sync(&mut self) -> bool {
@@ -273,40 +276,45 @@ impl State {
         let used: u64 = self
             .names
             .values()
-            .map(|inode| self.files[*inode].now.len() as u64)
+            .map(|inode| self.files[*inode].cached.len() as u64)
             .sum();
-        self.capacity.saturating_sub(used + self.foreign)
+        self.capacity.saturating_sub(used + self.foreign_bytes)
     }
 
     fn lose_unsynced(&mut self) {
         // A file system's journal keeps the order of changes: some prefix of them survives.
-        let kept = (self.next() % (self.pending.len() as u64 + 1)) as usize;
+        let kept = (self.next_random() % (self.pending.len() as u64 + 1)) as usize;
         for change in std::mem::take(&mut self.pending).into_iter().take(kept) {
             apply(&mut self.durable_names, &change);
         }
         self.names = self.durable_names.clone();
         for at in 0..self.files.len() {
             let mut file = std::mem::take(&mut self.files[at]);
-            if file.durable.len() != file.now.len() && self.next().is_multiple_of(2) {
-                file.durable.resize(file.now.len(), 0);
+            if file.durable.len() != file.cached.len() && self.next_random().is_multiple_of(2) {
+                file.durable.resize(file.cached.len(), 0);
             }
             for sector in std::mem::take(&mut file.dirty) {
-                let from = (sector * SECTOR).min(file.now.len());
-                let to = (from + SECTOR).min(file.now.len()).min(file.durable.len());
-                let keep = match self.next() % 8 {
+                let from = (sector * SECTOR).min(file.cached.len());
+                let to = (from + SECTOR)
+                    .min(file.cached.len())
+                    .min(file.durable.len());
+                let keep = match self.next_random() % 8 {
                     0..=3 => 0,
                     4..=6 => SECTOR,
-                    _ => (self.next() as usize % (SECTOR / TORN_AT)) * TORN_AT,
+                    _ => {
+                        (self.next_random() as usize % (SECTOR / TEAR_GRANULARITY))
+                            * TEAR_GRANULARITY
+                    }
                 };
                 let to = to.min(from + keep);
                 if from < to {
-                    file.durable[from..to].copy_from_slice(&file.now[from..to]);
+                    file.durable[from..to].copy_from_slice(&file.cached[from..to]);
                 }
             }
-            file.now = file.durable.clone();
+            file.cached = file.durable.clone();
             self.files[at] = file;
         }
-        self.life += 1;
+        self.epoch += 1;
         self.down = false;
         self.crash_in = None;
         self.fail_sync = None;
@@ -317,51 +325,55 @@ impl State {
 impl Inode {
     fn write(&mut self, bytes: &[u8], at: usize) {
         let end = at + bytes.len();
-        if self.now.len() < end {
-            self.now.resize(end, 0);
+        if self.cached.len() < end {
+            self.cached.resize(end, 0);
         }
-        self.now[at..end].copy_from_slice(bytes);
+        self.cached[at..end].copy_from_slice(bytes);
         self.dirty.extend(at / SECTOR..end.div_ceil(SECTOR));
     }
 
     fn sync(&mut self) {
-        self.durable.resize(self.now.len(), 0);
+        self.durable.resize(self.cached.len(), 0);
         for sector in std::mem::take(&mut self.dirty) {
-            let from = (sector * SECTOR).min(self.now.len());
-            let to = (from + SECTOR).min(self.now.len());
-            self.durable[from..to].copy_from_slice(&self.now[from..to]);
+            let from = (sector * SECTOR).min(self.cached.len());
+            let to = (from + SECTOR).min(self.cached.len());
+            self.durable[from..to].copy_from_slice(&self.cached[from..to]);
         }
     }
 
     /// What is clean is read from the device again.
     fn drop_cache(&mut self) {
         let dirty = &self.dirty;
-        let clean = self.rotten.extract_if(.., |sector| !dirty.contains(sector));
+        let clean = self
+            .corrupt_sectors
+            .extract_if(.., |sector| !dirty.contains(sector));
         for sector in clean.collect::<Vec<_>>() {
             let from = sector * SECTOR;
-            let to = (from + SECTOR).min(self.now.len()).min(self.durable.len());
+            let to = (from + SECTOR)
+                .min(self.cached.len())
+                .min(self.durable.len());
             if from < to {
-                self.now[from..to].copy_from_slice(&self.durable[from..to]);
+                self.cached[from..to].copy_from_slice(&self.durable[from..to]);
             }
         }
     }
 
     /// What a failed sync does on common file systems: pages count as clean, and are dropped sooner or later.
-    fn lose(&mut self) {
+    fn discard_dirty(&mut self) {
         self.dirty.clear();
-        self.now = self.durable.clone();
+        self.cached = self.durable.clone();
     }
 }
 
-fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &Change) {
+fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &DirChange) {
     match change {
-        Change::Link(path, inode) => {
+        DirChange::Link(path, inode) => {
             names.insert(path.clone(), *inode);
         }
-        Change::Unlink(path) => {
+        DirChange::Unlink(path) => {
             names.remove(path);
         }
-        Change::Rename(from, to) => {
+        DirChange::Rename(from, to) => {
             if let Some(inode) = names.remove(from) {
                 names.insert(to.clone(), inode);
             }
@@ -369,7 +381,7 @@ fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &Change) {
     }
 }
 
-fn power() -> io::Error {
+fn power_failure() -> io::Error {
     io::Error::other("the power failed")
 }
 
@@ -382,7 +394,7 @@ impl Disk for SimDisk {
             }
             inode = state.files.len();
             state.files.push(Inode::default());
-            Ok(Change::Link(path.to_owned(), inode))
+            Ok(DirChange::Link(path.to_owned(), inode))
         })?;
         Ok(self.handle(inode))
     }
@@ -400,14 +412,14 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.change(|state| match state.names.contains_key(from) {
-            true => Ok(Change::Rename(from.to_owned(), to.to_owned())),
+            true => Ok(DirChange::Rename(from.to_owned(), to.to_owned())),
             false => Err(io::ErrorKind::NotFound.into()),
         })
     }
 
     fn unlink(&self, path: &Path) -> io::Result<()> {
         self.change(|state| match state.names.contains_key(path) {
-            true => Ok(Change::Unlink(path.to_owned())),
+            true => Ok(DirChange::Unlink(path.to_owned())),
             false => Err(io::ErrorKind::NotFound.into()),
         })
     }

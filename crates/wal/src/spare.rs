@@ -8,27 +8,27 @@ use std::time::{Duration, Instant};
 
 use super::DiskFile;
 use super::disk::write_zeros;
-use super::place::Rank;
-use super::segments::{Shared, Table};
+use super::place::WritePriority;
+use super::segments::{SegmentTable, Shared};
 
 /// The spare that only the collector may take (and STATE records, which give segments back): each of its jobs takes one
 /// at most and frees one, so a full disk cannot block what frees it.
-const FOR_COLLECTION: usize = 1;
+const RESERVED_FOR_GC: usize = 1;
 /// Spares that new mail must not take: two are for urgent tasks, because settling and granting is what frees space.
-pub(super) const RESERVED: usize = 2 + FOR_COLLECTION;
+pub(super) const RESERVED: usize = 2 + RESERVED_FOR_GC;
 /// Spares that are kept ready: the reserved ones and the next.
 const READY: usize = RESERVED + 1;
 /// Recycled segments beyond this many are deleted, so that the file system gets a burst's space back.
-const MOST_SPARES: u64 = 16;
+const MAX_SPARES: u64 = 16;
 /// A spare is filled with zeros only while less than this many bytes a second are flushed: filling doubles the writes,
 /// just when the disk and the processors are busy. At 27 MB/s it took 13 % of a node's processor time, for segments that
 /// recycled ones make superfluous seconds later; below this rate a segment lasts longer than its filling matters.
 const QUIET_BYTES_PER_SECOND: u64 = 5_000_000;
 /// Filled between two looks at whether somebody waits for the spare, bytes.
-const FILL_PIECE: u64 = 1 << 20;
+const FILL_CHUNK_BYTES: u64 = 1 << 20;
 /// How long the preparing thread sleeps when nobody wakes it.
 const IDLE: Duration = Duration::from_secs(1);
-/// How long the writer waits for a spare that is being filled: some pieces of [`FILL_PIECE`] on a slow disk.
+/// How long the writer waits for a spare that is being filled: some pieces of [`FILL_CHUNK_BYTES`] on a slow disk.
 const RETURN_WAIT: Duration = Duration::from_secs(2);
 
 /// A file that may become a segment.
@@ -46,7 +46,7 @@ pub(super) struct Spares {
     pub ready: Vec<Spare>,
     pub filling: bool,
     /// The writer waits for the one that is away.
-    pub hurry: bool,
+    pub writer_waiting: bool,
     pub next_name: u64,
 }
 
@@ -84,7 +84,7 @@ pub(super) fn parse_name(name: &str) -> Option<(u64, bool)> {
 
 impl Shared {
     /// A spare. What frees space gets the reserved ones as well, and the answer says whether it is one.
-    pub fn take_spare(&self, rank: Rank) -> io::Result<Option<(Spare, bool)>> {
+    pub fn take_spare(&self, rank: WritePriority) -> io::Result<Option<(Spare, bool)>> {
         let mut table = self.lock();
         if table.spares.count() <= RESERVED {
             drop(table);
@@ -92,19 +92,19 @@ impl Shared {
             self.grow(READY)?;
             table = self.lock();
         }
-        let left_alone = match rank {
-            Rank::Normal => RESERVED,
-            Rank::Urgent => FOR_COLLECTION,
-            Rank::State | Rank::Collection => 0,
+        let min_remaining = match rank {
+            WritePriority::Normal => RESERVED,
+            WritePriority::Urgent => RESERVED_FOR_GC,
+            WritePriority::State | WritePriority::Collection => 0,
         };
         let enough = table.spares.count() > RESERVED;
-        if table.spares.count() <= left_alone {
+        if table.spares.count() <= min_remaining {
             return Ok(None);
         }
         if table.spares.ready.is_empty() && table.spares.filling {
-            table.spares.hurry = true;
+            table.spares.writer_waiting = true;
             let wait = self
-                .returned
+                .spare_returned
                 .wait_timeout_while(table, RETURN_WAIT, |table| table.spares.filling);
             table = wait.unwrap_or_else(PoisonError::into_inner).0;
         }
@@ -115,7 +115,7 @@ impl Shared {
     }
 
     /// Are the reserved spares complete?
-    pub fn reserve_is_whole(&self) -> bool {
+    pub fn has_full_reserve(&self) -> bool {
         self.lock().spares.count() >= RESERVED
     }
 
@@ -132,7 +132,7 @@ impl Shared {
         let mut table = self.lock();
         let gone = table.take_recyclable();
         let most = (self.disk_use(&table).limit / 20 / self.capacity)
-            .clamp(READY as u64, MOST_SPARES) as usize;
+            .clamp(READY as u64, MAX_SPARES) as usize;
         let mut surplus = Vec::new();
         while table.spares.ready.len() > most {
             surplus.extend(table.spares.ready.pop());
@@ -231,8 +231,8 @@ impl Shared {
         let mut table = self.lock();
         table.spares.ready.push(spare);
         table.spares.filling = false;
-        table.spares.hurry = false;
-        self.returned.notify_all();
+        table.spares.writer_waiting = false;
+        self.spare_returned.notify_all();
         filled.map(|_| ())
     }
 
@@ -244,14 +244,14 @@ impl Shared {
             write_zeros(
                 spare.file.as_ref(),
                 at,
-                (at + FILL_PIECE).min(self.capacity),
+                (at + FILL_CHUNK_BYTES).min(self.capacity),
             )?;
             spare.file.sync_data()?;
-            at += FILL_PIECE;
+            at += FILL_CHUNK_BYTES;
             let flushed = self.flushed.load(Ordering::Relaxed) - before;
             let busy =
                 flushed as f64 > QUIET_BYTES_PER_SECOND as f64 * began.elapsed().as_secs_f64();
-            if busy || self.lock().spares.hurry {
+            if busy || self.lock().spares.writer_waiting {
                 return Ok(false);
             }
         }
@@ -260,7 +260,7 @@ impl Shared {
         Ok(true)
     }
 
-    fn needs_filling(table: &Table) -> bool {
+    fn needs_filling(table: &SegmentTable) -> bool {
         table.spares.ready.iter().any(|spare| !spare.filled)
     }
 }

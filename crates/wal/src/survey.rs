@@ -21,9 +21,9 @@ const SECTOR: u64 = 512;
 
 /// The records of a log by what they say.
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct SalvageScan {
     /// For each group its entries by index; the last that was written counts.
-    pub groups: BTreeMap<u32, BTreeMap<u64, Surveyed>>,
+    pub groups: BTreeMap<u32, BTreeMap<u64, SalvagedEntry>>,
     /// What could not be read between what could, for people.
     pub gaps: Vec<String>,
     files: BTreeMap<u64, (PathBuf, Arc<dyn DiskFile>)>,
@@ -31,7 +31,7 @@ pub struct Survey {
 
 /// An entry whose header is right.
 #[derive(Clone, Copy, Debug)]
-pub struct Surveyed {
+pub struct SalvagedEntry {
     /// Raft term.
     pub term: u64,
     /// What it is for.
@@ -40,13 +40,13 @@ pub struct Surveyed {
     pub location: Location,
 }
 
-impl Survey {
+impl SalvageScan {
     /// Looks through all segments in `dir`, of any generation.
     ///
     /// # Errors
     /// The directory cannot be listed, or a segment not be opened or read.
-    pub fn of(disk: &dyn Disk, dir: &Path) -> io::Result<Survey> {
-        let mut survey = Survey::default();
+    pub fn scan(disk: &dyn Disk, dir: &Path) -> io::Result<SalvageScan> {
+        let mut survey = SalvageScan::default();
         for name in disk.list(dir)? {
             if let Some(id) = segment_number(&name) {
                 let path = dir.join(name);
@@ -56,12 +56,12 @@ impl Survey {
         }
         let files = survey.files.clone();
         for (id, (path, file)) in &files {
-            survey.segment(*id, path, file.as_ref())?;
+            survey.scan_segment(*id, path, file.as_ref())?;
         }
         Ok(survey)
     }
 
-    fn segment(&mut self, id: u64, path: &Path, file: &dyn DiskFile) -> io::Result<()> {
+    fn scan_segment(&mut self, id: u64, path: &Path, file: &dyn DiskFile) -> io::Result<()> {
         let mut window = Window::new(file)?;
         let size = file.size()?;
         let (mut at, mut gap) = (BLOCK, None);
@@ -105,7 +105,7 @@ impl Survey {
         while at < to {
             let len = (to - at).min(BLOCK) as usize;
             let is_gap = match window.get(at, len) {
-                Ok(octets) => octets.is_none_or(|octets| octets.iter().any(|o| *o != 0)),
+                Ok(bytes) => bytes.is_none_or(|bytes| bytes.iter().any(|o| *o != 0)),
                 Err(error) if is_unreadable(&error) => true,
                 Err(error) => return Err(error),
             };
@@ -145,7 +145,7 @@ impl Survey {
         let term = header.term;
         entries.insert(
             header.index,
-            Surveyed {
+            SalvagedEntry {
                 term,
                 kind,
                 location,

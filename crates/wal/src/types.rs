@@ -49,7 +49,7 @@ pub struct HardState {
 pub struct WriteTask {
     /// Raft group.
     pub group: u32,
-    /// Number of the `Ready`; comes back in [`Written`].
+    /// Number of the `Ready`; comes back in [`CompletedWrite`].
     pub number: u64,
     /// Entries in rising order; the first may lie below the last one written, which then truncates the suffix.
     pub entries: Vec<Entry>,
@@ -76,7 +76,7 @@ pub struct Location {
 
 /// One task is durable: its fdatasync returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct CompletedWrite {
     /// Raft group of the task.
     pub group: u32,
     /// Number of the task.
@@ -87,7 +87,7 @@ pub struct Written {
 
 /// What the log held when it was opened.
 #[derive(Debug, Default)]
-pub struct Recovered {
+pub struct RecoveredLog {
     /// Every group that ever wrote a hard state, an entry or a truncation.
     pub groups: BTreeMap<u32, RecoveredGroup>,
     /// Bytes of an unacknowledged last batch that were dropped, for the start-up message; 0 = a clean end.
@@ -96,12 +96,12 @@ pub struct Recovered {
     pub segments: usize,
     /// Entries that were acknowledged and whose bytes are damaged, all of them at or below [`LogConfig::applied`]. What
     /// still needs them gets them from another replica.
-    pub damaged: Vec<Damaged>,
+    pub damaged: Vec<DamagedEntry>,
 }
 
 /// An entry that is known to have been durable and cannot be read any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Damaged {
+pub struct DamagedEntry {
     /// Raft group.
     pub group: u32,
     /// Raft index.
@@ -160,7 +160,7 @@ pub struct RecoveredEntry {
 
 /// The data of an entry, to be kept in a segment of the collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Relocated {
+pub struct RelocatedEntry {
     /// Raft group.
     pub group: u32,
     /// Raft index.
@@ -175,7 +175,7 @@ pub struct Relocated {
 
 /// How much room the log's disk has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskUse {
+pub struct DiskUsage {
     /// What all percentages refer to, bytes: `disk_bytes`, or the file system.
     pub limit: u64,
     /// Used of it, bytes; spare segments do not count.
@@ -208,7 +208,7 @@ pub struct SegmentInfo {
 
 /// A truncation beyond everything: of a replica that this node does not have any more. What the log holds of it counts
 /// nowhere, and its segments are released.
-pub const GONE: (u64, u64) = (1 << 62, 0);
+pub const REMOVED_REPLICA: (u64, u64) = (1 << 62, 0);
 
 /// How a log is opened.
 #[derive(Clone, Debug)]
@@ -228,7 +228,7 @@ pub struct LogConfig {
     /// For each group the index up to which its state is durable. Damage to bodies of entries up to there can be mended,
     /// since nothing will apply them again; all other damage keeps the log closed.
     pub applied: BTreeMap<u32, u64>,
-    /// The replicas that this node has, by what the log calls them; what it holds of others is [`GONE`]. `None`: all.
+    /// The replicas that this node has, by what the log calls them; what it holds of others is [`REMOVED_REPLICA`]. `None`: all.
     pub replicas: Option<std::collections::BTreeSet<u32>>,
     /// Make and fill spare segments in a thread. Off, [`super::Segments::maintain`] does it when called (simulation).
     pub background: bool,

@@ -9,30 +9,30 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mail::Digest;
 
-use super::record::{BLOCK, HEADER, HeaderRead, RecordHeader, RecordType, SegmentHeader};
+use super::record::{BLOCK, DecodedHeader, HEADER, RecordHeader, RecordType, SegmentHeader};
 use super::scan::Window;
-use super::{DiskFile, Location, LogReader, ReadError, Relocated, Segments};
+use super::{DiskFile, Location, LogReader, ReadError, RelocatedEntry, Segments};
 
 /// Octets of a gap in which the next record is looked for at once.
-const SEARCHED_AT_ONCE: u64 = 1 << 20;
+const SEARCH_CHUNK_BYTES: u64 = 1 << 20;
 
 /// A place in a segment, kept between two steps of a walk.
 #[derive(Debug)]
-pub struct Walk {
+pub struct SegmentCursor {
     segment: u64,
     file: Arc<dyn DiskFile>,
     at: u64,
     /// Where the last batch ends, if that is known.
     end: Option<u64>,
     /// What was read last closed a batch, so that the segment may end there.
-    closed: bool,
+    at_batch_end: bool,
     /// The segment's own header is not what was written; said once.
-    headless: bool,
+    header_corrupt: bool,
 }
 
 /// What stands at a place of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum SegmentItem {
     /// The data of an entry, or a copy of it. Only its header was verified.
     Entry {
         /// Raft group.
@@ -51,17 +51,17 @@ pub enum Found {
     End,
 }
 
-impl Walk {
+impl SegmentCursor {
     /// From the first record of a segment on; `None` when the segment was recycled.
-    pub fn begin(segments: &Segments, segment: u64) -> io::Result<Option<Walk>> {
+    pub fn begin(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
         let file = segments.0.file(segment)?;
-        Ok(file.map(|file| Walk {
+        Ok(file.map(|file| SegmentCursor {
             segment,
             file,
             at: BLOCK,
             end: segments.0.end(segment),
-            closed: true,
-            headless: false,
+            at_batch_end: true,
+            header_corrupt: false,
         }))
     }
 
@@ -69,14 +69,15 @@ impl Walk {
     ///
     /// # Errors
     /// The file cannot be opened, or its pages not be dropped.
-    pub fn begin_on_device(segments: &Segments, segment: u64) -> io::Result<Option<Walk>> {
-        let mut walk = Walk::begin(segments, segment)?;
+    pub fn begin_on_device(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
+        let mut walk = SegmentCursor::begin(segments, segment)?;
         if let Some(walk) = &mut walk {
             walk.file.drop_cache()?;
             let mut block = vec![0; BLOCK as usize];
             let read = walk.file.read_at(&mut block, 0)?;
             let header = SegmentHeader::decode(&block[..read]);
-            walk.headless = !matches!(header, HeaderRead::Valid(it) if it.segment == segment);
+            walk.header_corrupt =
+                !matches!(header, DecodedHeader::Valid(it) if it.segment == segment);
         }
         Ok(walk)
     }
@@ -87,20 +88,20 @@ impl Walk {
     }
 
     /// Looks at records until `each` wants no more (`false`), or to the end.
-    pub fn go(&mut self, mut each: impl FnMut(Found) -> bool) -> io::Result<()> {
+    pub fn visit(&mut self, mut each: impl FnMut(SegmentItem) -> bool) -> io::Result<()> {
         let file = self.file.clone();
         let mut window = Window::new(file.as_ref())?;
         while each(self.next(&mut window)?) {}
         Ok(())
     }
 
-    fn next(&mut self, window: &mut Window<'_>) -> io::Result<Found> {
-        if std::mem::take(&mut self.headless) {
-            return Ok(Found::Gap);
+    fn next(&mut self, window: &mut Window<'_>) -> io::Result<SegmentItem> {
+        if std::mem::take(&mut self.header_corrupt) {
+            return Ok(SegmentItem::Gap);
         }
         loop {
             if self.end.is_some_and(|end| self.at >= end) {
-                return Ok(Found::End);
+                return Ok(SegmentItem::End);
             }
             let Some(header) = self.header(window, self.at)? else {
                 return self.skip_gap(window);
@@ -108,7 +109,7 @@ impl Walk {
             let next = self.at + HEADER as u64 + u64::from(header.len);
             let payload = window.get(self.at + HEADER as u64, header.len as usize)?;
             let intact = payload.is_some_and(|p| crc32c::crc32c(p) == header.payload_crc);
-            self.closed = header.kind == RecordType::BatchEnd;
+            self.at_batch_end = header.kind == RecordType::BatchEnd;
             match header.kind {
                 RecordType::Entry | RecordType::RelocatedBody => {
                     let location = Location {
@@ -119,7 +120,7 @@ impl Walk {
                     };
                     self.at = next;
                     let (group, index) = (header.group, header.index);
-                    return Ok(Found::Entry {
+                    return Ok(SegmentItem::Entry {
                         group,
                         index,
                         location,
@@ -130,7 +131,7 @@ impl Walk {
                 _ => self.at = next,
             }
             if !intact {
-                return Ok(Found::Gap);
+                return Ok(SegmentItem::Gap);
             }
         }
     }
@@ -143,32 +144,36 @@ impl Walk {
 
     /// Goes on at the next record, wherever that begins: in the batch whose record is damaged others follow it. Bytes of a
     /// body that look like a record do no harm: nothing refers to them.
-    fn skip_gap(&mut self, window: &mut Window<'_>) -> io::Result<Found> {
+    fn skip_gap(&mut self, window: &mut Window<'_>) -> io::Result<SegmentItem> {
         let size = self.file.size()?;
         let limit = self.end.unwrap_or(size).min(size);
         if self.at >= limit {
-            return Ok(Found::End);
+            return Ok(SegmentItem::End);
         }
         let next = self.search(window, limit)?;
         // Where the end is not known, what follows a whole batch is the rest of a file that was never full, if nothing in it is
         // of this segment.
-        let rest = self.end.is_none() && self.closed && next.is_none();
+        let rest = self.end.is_none() && self.at_batch_end && next.is_none();
         self.at = next.unwrap_or(limit);
-        self.closed = next.is_none();
-        Ok(if rest { Found::End } else { Found::Gap })
+        self.at_batch_end = next.is_none();
+        Ok(if rest {
+            SegmentItem::End
+        } else {
+            SegmentItem::Gap
+        })
     }
 
     fn search(&self, window: &mut Window<'_>, limit: u64) -> io::Result<Option<u64>> {
         let mark = (self.segment as u32).to_le_bytes();
         let mut at = self.at + 1;
         while at + HEADER as u64 <= limit {
-            let len = (limit - at).min(SEARCHED_AT_ONCE) as usize;
-            let Some(octets) = window.get(at, len)? else {
+            let len = (limit - at).min(SEARCH_CHUNK_BYTES) as usize;
+            let Some(bytes) = window.get(at, len)? else {
                 return Ok(None);
             };
             // Cheap first: the segment's number stands in each header of it.
             let begins = |from: &usize| {
-                let header = &octets[*from..*from + HEADER];
+                let header = &bytes[*from..*from + HEADER];
                 header[8..12] == mark && RecordHeader::decode(header).is_some()
             };
             if let Some(from) = (0..=len - HEADER).find(begins) {
@@ -190,16 +195,16 @@ impl LogReader {
         location: Location,
         group: u32,
         index: u64,
-    ) -> Result<(Relocated, Bytes), ReadError> {
+    ) -> Result<(RelocatedEntry, Bytes), ReadError> {
         let (header, context, data) = self.read_record(location, group, index)?;
-        let digest = Digest::of(&data);
+        let digest = Digest::compute(&data);
         let first = Digest::from_slice(&context);
         let copied = header.kind == RecordType::RelocatedBody && first.is_some();
         if copied && first != Some(digest) {
-            return Err(self.bad(location, "the body is not what was collected"));
+            return Err(self.corruption_error(location, "the body is not what was collected"));
         }
         let term = header.term;
-        let body = Relocated {
+        let body = RelocatedEntry {
             group,
             index,
             term,

@@ -8,24 +8,24 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::batch::{Batch, GroupState};
-use super::place::{Active, Rank, Stop};
+use super::place::{ActiveSegment, PlacementError, WritePriority};
 use super::planted::{Mutation, planted};
 use super::record::{HARD_STATE_PAYLOAD, Position, STATE_PAYLOAD};
 use super::spare::is_no_space;
 use super::{
-    CollectedWriter, Entry, HardState, Location, LogConfig, Segments, WriteError, WriteTask,
-    Written,
+    CollectedWriter, CompletedWrite, Entry, HardState, Location, LogConfig, Segments, WriteError,
+    WriteTask,
 };
 
 /// How long after the last flush an idle log says that it was durable: it separates a torn tail from damage.
-const IDLE_MARK: Duration = Duration::from_millis(50);
+const IDLE_MARKER_DELAY: Duration = Duration::from_millis(50);
 
 /// Writes the log. One thread owns it.
 #[derive(Debug)]
 pub struct LogWriter {
     pub(super) segments: Segments,
     pub(super) config: LogConfig,
-    pub(super) active: Option<Active>,
+    pub(super) active: Option<ActiveSegment>,
     pub(super) groups: BTreeMap<u32, GroupState>,
     pub(super) next_segment: u64,
     pub(super) next_batch: u64,
@@ -36,15 +36,15 @@ pub struct LogWriter {
     pub(super) batch: Batch,
     pub(super) last_flush: Instant,
     /// Set by the first failure; nothing is written any more.
-    pub(super) dead: bool,
+    pub(super) poisoned: bool,
 }
 
 /// Tasks on their way through `write`.
 #[derive(Default)]
 struct Progress {
-    done: Vec<Written>,
+    done: Vec<CompletedWrite>,
     /// Complete in the batch that is not flushed yet, with their positions.
-    buffered: Vec<(usize, Written)>,
+    buffered: Vec<(usize, CompletedWrite)>,
     unwritten: Vec<usize>,
     /// Groups with an unwritten task: what follows must wait as well.
     blocked: BTreeSet<u32>,
@@ -53,7 +53,7 @@ struct Progress {
 impl LogWriter {
     /// Makes all tasks durable, in the order given. When it returns, so they are; [`WriteError::NoSpace`] names those
     /// that are not; after [`WriteError::Fatal`] the writer refuses everything.
-    pub fn write(&mut self, tasks: &[WriteTask]) -> Result<Vec<Written>, WriteError> {
+    pub fn write(&mut self, tasks: &[WriteTask]) -> Result<Vec<CompletedWrite>, WriteError> {
         self.check_alive()?;
         let mut progress = Progress::default();
         self.begin_batch();
@@ -64,16 +64,16 @@ impl LogWriter {
             }
             match self.add_task(at, task, &mut progress) {
                 Ok(()) => {}
-                Err(Stop::NoSpace) => {
+                Err(PlacementError::NoSpace) => {
                     progress.unwritten.push(at);
                     progress.blocked.insert(task.group);
                 }
-                Err(Stop::Fatal(error)) => return Err(self.die(error)),
+                Err(PlacementError::Fatal(error)) => return Err(self.poison(error)),
             }
         }
         match self.flush(&mut progress) {
-            Ok(()) | Err(Stop::NoSpace) => {}
-            Err(Stop::Fatal(error)) => return Err(self.die(error)),
+            Ok(()) | Err(PlacementError::NoSpace) => {}
+            Err(PlacementError::Fatal(error)) => return Err(self.poison(error)),
         }
         let Progress {
             done,
@@ -105,7 +105,7 @@ impl LogWriter {
         let mut progress = Progress::default();
         let mut locations = Vec::with_capacity(bodies.len());
         let mut add = |writer: &mut LogWriter, index: u64, data: &Bytes| {
-            writer.make_room_for(data.len(), Rank::Normal, &mut progress)?;
+            writer.make_room_for(data.len(), WritePriority::Normal, &mut progress)?;
             locations.push(writer.batch.relocated(group, index, data));
             Ok(())
         };
@@ -119,37 +119,37 @@ impl LogWriter {
         }
         match outcome {
             Ok(()) => Ok(locations),
-            Err(Stop::NoSpace) => Err(WriteError::NoSpace {
+            Err(PlacementError::NoSpace) => Err(WriteError::NoSpace {
                 written: Vec::new(),
                 unwritten: (0..bodies.len()).collect(),
             }),
-            Err(Stop::Fatal(error)) => Err(self.die(error)),
+            Err(PlacementError::Fatal(error)) => Err(self.poison(error)),
         }
     }
 
     /// When the last flush was at least 50 ms ago and no batch says yet that it was durable, writes one that does. Also
     /// writes the STATE records that a released segment waits for. Call it when there is nothing to write.
     pub fn mark_if_idle(&mut self) -> Result<(), WriteError> {
-        if self.last_flush.elapsed() < IDLE_MARK {
+        if self.last_flush.elapsed() < IDLE_MARKER_DELAY {
             Ok(())
         } else {
-            self.mark()
+            self.mark_durable()
         }
     }
 
     /// [`LogWriter::mark_if_idle`] without the clock.
-    pub fn mark(&mut self) -> Result<(), WriteError> {
+    pub fn mark_durable(&mut self) -> Result<(), WriteError> {
         self.check_alive()?;
-        let wants_state = self.segments.0.lock().wants_state();
+        let wants_state = self.segments.0.lock().needs_state_records();
         if self.active.as_ref().is_none_or(|active| active.fresh) || !(self.unmarked || wants_state)
         {
             return Ok(());
         }
         self.begin_batch();
         let rank = if wants_state {
-            Rank::State
+            WritePriority::State
         } else {
-            Rank::Urgent
+            WritePriority::Urgent
         };
         if !wants_state && !self.fits(0, rank) {
             // The head of the next segment will say it.
@@ -163,8 +163,8 @@ impl LogWriter {
                 Ok(())
             }
             // The next batch will say it.
-            Err(Stop::NoSpace) => Ok(()),
-            Err(Stop::Fatal(error)) => Err(self.die(error)),
+            Err(PlacementError::NoSpace) => Ok(()),
+            Err(PlacementError::Fatal(error)) => Err(self.poison(error)),
         }
     }
 
@@ -179,17 +179,17 @@ impl LogWriter {
         }
         self.begin_batch();
         let mut progress = Progress::default();
-        let begun = self.make_room(0, Rank::Urgent).and_then(|()| {
+        let begun = self.make_room(0, WritePriority::Urgent).and_then(|()| {
             self.batch.mark();
             self.flush(&mut progress)
         });
         match begun {
             Ok(()) => Ok(()),
-            Err(Stop::NoSpace) => Err(WriteError::NoSpace {
+            Err(PlacementError::NoSpace) => Err(WriteError::NoSpace {
                 written: Vec::new(),
                 unwritten: Vec::new(),
             }),
-            Err(Stop::Fatal(error)) => Err(self.die(error)),
+            Err(PlacementError::Fatal(error)) => Err(self.poison(error)),
         }
     }
 
@@ -205,23 +205,23 @@ impl LogWriter {
     }
 
     /// Who writes the collector's segments.
-    pub fn collected(&self) -> CollectedWriter {
+    pub fn gc_writer(&self) -> CollectedWriter {
         CollectedWriter::new(&self.segments, &self.config)
     }
 
     fn check_alive(&mut self) -> Result<(), WriteError> {
         let failed = self.segments.0.lock().failed.take();
         match failed {
-            Some(error) => Err(self.die(error)),
-            None if self.dead => Err(WriteError::Fatal(io::Error::other(
+            Some(error) => Err(self.poison(error)),
+            None if self.poisoned => Err(WriteError::Fatal(io::Error::other(
                 "the disk failed earlier",
             ))),
             None => Ok(()),
         }
     }
 
-    fn die(&mut self, error: io::Error) -> WriteError {
-        self.dead = true;
+    fn poison(&mut self, error: io::Error) -> WriteError {
+        self.poisoned = true;
         WriteError::Fatal(error)
     }
 
@@ -230,10 +230,10 @@ impl LogWriter {
         at: usize,
         task: &WriteTask,
         progress: &mut Progress,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), PlacementError> {
         self.adopt_truncation(task, progress)?;
         if let Some(snapshot) = task.reset {
-            self.make_room_for(STATE_PAYLOAD, Rank::Urgent, progress)?;
+            self.make_room_for(STATE_PAYLOAD, WritePriority::Urgent, progress)?;
             let state = self.state_in_batch(task.group);
             state.reset(snapshot);
             let state = *state;
@@ -258,12 +258,12 @@ impl LogWriter {
                     "group {}: entry {} has {len} bytes, more than the log takes",
                     task.group, entry.index
                 );
-                return Err(Stop::Fatal(io::Error::new(
+                return Err(PlacementError::Fatal(io::Error::new(
                     io::ErrorKind::InvalidInput,
                     text,
                 )));
             }
-            self.make_room_for(len, Rank::of(task), progress)?;
+            self.make_room_for(len, WritePriority::for_task(task), progress)?;
             self.check_order(task.group, entry)?;
             locations.push((entry.index, self.batch.entry(task.group, entry)));
             self.state_in_batch(task.group).last = entry.index;
@@ -277,7 +277,7 @@ impl LogWriter {
         }
         progress.buffered.push((
             at,
-            Written {
+            CompletedWrite {
                 group: task.group,
                 number: task.number,
                 locations,
@@ -291,8 +291,8 @@ impl LogWriter {
         task: &WriteTask,
         state: HardState,
         progress: &mut Progress,
-    ) -> Result<(), Stop> {
-        self.make_room_for(HARD_STATE_PAYLOAD, Rank::of(task), progress)?;
+    ) -> Result<(), PlacementError> {
+        self.make_room_for(HARD_STATE_PAYLOAD, WritePriority::for_task(task), progress)?;
         self.batch.hard_state(task.group, state);
         self.state_in_batch(task.group).hard_state = state;
         Ok(())
@@ -306,14 +306,14 @@ impl LogWriter {
     }
 
     /// A hole would make the log unreadable at the next start; better to stop at the bug.
-    fn check_order(&self, group: u32, entry: &Entry) -> Result<(), Stop> {
+    fn check_order(&self, group: u32, entry: &Entry) -> Result<(), PlacementError> {
         let state = self.groups.get(&group).copied().unwrap_or_default();
         if entry.index > state.last + 1 || entry.index <= state.truncated.0 {
             let text = format!(
                 "group {group}: entry {} follows {} (truncated to {})",
                 entry.index, state.last, state.truncated.0
             );
-            return Err(Stop::Fatal(io::Error::new(
+            return Err(PlacementError::Fatal(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 text,
             )));
@@ -322,12 +322,16 @@ impl LogWriter {
     }
 
     /// A truncation beyond the end (a new group that begins at a snapshot) must be in the log before what follows it.
-    fn adopt_truncation(&mut self, task: &WriteTask, progress: &mut Progress) -> Result<(), Stop> {
+    fn adopt_truncation(
+        &mut self,
+        task: &WriteTask,
+        progress: &mut Progress,
+    ) -> Result<(), PlacementError> {
         let wanted = self
             .segments
             .0
             .lock()
-            .wanted
+            .requested_truncations
             .get(&task.group)
             .copied()
             .unwrap_or_default();
@@ -339,9 +343,9 @@ impl LogWriter {
                 .unwrap_or_default()
                 .last
         {
-            self.make_room_for(STATE_PAYLOAD, Rank::of(task), progress)?;
+            self.make_room_for(STATE_PAYLOAD, WritePriority::for_task(task), progress)?;
             let state = self.state_in_batch(task.group);
-            state.adopt(wanted);
+            state.apply_truncation(wanted);
             let state = *state;
             self.batch.state(task.group, &state);
         }
@@ -351,9 +355,9 @@ impl LogWriter {
     fn make_room_for(
         &mut self,
         payload: usize,
-        rank: Rank,
+        rank: WritePriority,
         progress: &mut Progress,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), PlacementError> {
         let full =
             self.batch.len_with(payload) > self.config.batch_bytes as u64 && !self.batch.is_empty();
         if full || !self.fits(payload, rank) {
@@ -363,7 +367,7 @@ impl LogWriter {
     }
 
     /// One `pwrite`, one `fdatasync`; then what is in the batch is durable, and a new batch is begun.
-    fn flush(&mut self, progress: &mut Progress) -> Result<(), Stop> {
+    fn flush(&mut self, progress: &mut Progress) -> Result<(), PlacementError> {
         let Some(active) = self.active.as_mut().filter(|_| !self.batch.is_empty()) else {
             progress
                 .done
@@ -373,7 +377,7 @@ impl LogWriter {
         let (bytes, start) = self.batch.finish(self.durable);
         if let Err(error) = active.file.write_at(bytes, start) {
             if !is_no_space(&error) {
-                return Err(Stop::Fatal(error));
+                return Err(PlacementError::Fatal(error));
             }
             // Nothing of it counts without its end, and the next batch goes to the same place: no hole.
             for (at, written) in progress.buffered.drain(..) {
@@ -382,7 +386,7 @@ impl LogWriter {
             }
             self.groups.append(&mut self.batch.before);
             self.begin_batch();
-            return Err(Stop::NoSpace);
+            return Err(PlacementError::NoSpace);
         }
         if !planted(Mutation::NoSync) {
             active.file.sync_data()?;
@@ -408,7 +412,7 @@ impl LogWriter {
         let mut table = self.segments.0.lock();
         table.active_durable = true;
         for (group, truncated) in &self.batch.truncated {
-            let durable = table.durable.entry(*group).or_default();
+            let durable = table.durable_truncations.entry(*group).or_default();
             *durable = (*durable).max(*truncated);
         }
         if let Some(segment) = table.segments.get_mut(&id) {

@@ -102,22 +102,22 @@ impl Guard {
     /// The response to a request that must not reach a page.
     fn intercept(&self, request: &Request) -> Option<Response> {
         let headers = request.headers();
-        let host = text(headers, "host").unwrap_or_default();
+        let host = header_text(headers, "host").unwrap_or_default();
         if !self.allows_host(host) {
             let text = "Refused: unknown Host header. Use localhost or an IP address.\n";
             return Some((StatusCode::FORBIDDEN, text).into_response());
         }
-        let is_foreign_origin = text(headers, "origin").is_some_and(|origin| {
+        let is_foreign_origin = header_text(headers, "origin").is_some_and(|origin| {
             origin
                 .split_once("://")
                 .is_none_or(|(_, rest)| !rest.eq_ignore_ascii_case(host))
         });
         // Another site may only link to a page. An `<img>` sends no Origin, yet it could mark mail
         // as read, or learn from the time a search takes whether it matches.
-        let is_link =
-            request.method().is_safe() && text(headers, "sec-fetch-dest") == Some("document");
+        let is_link = request.method().is_safe()
+            && header_text(headers, "sec-fetch-dest") == Some("document");
         let is_foreign_site = matches!(
-            text(headers, "sec-fetch-site"),
+            header_text(headers, "sec-fetch-site"),
             Some("cross-site" | "same-site")
         );
         if is_foreign_origin || (is_foreign_site && !is_link) {
@@ -127,7 +127,7 @@ impl Guard {
         let login = self.login.as_ref()?;
         let path = request.uri().path();
         if path == "/login" {
-            let params = Params::of_uri(request.uri());
+            let params = Params::from_uri(request.uri());
             if let Some(cookie) = params.get("token").and_then(|token| login.redeem(token)) {
                 return Some(([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response());
             }
@@ -165,7 +165,7 @@ fn login_required() -> Response {
 }
 
 /// A value that is not ASCII counts as empty, which matches nothing.
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers
         .get(name)
         .map(|value| value.to_str().unwrap_or_default())

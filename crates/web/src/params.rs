@@ -11,7 +11,7 @@ impl Params {
     }
 
     /// Decodes the query string of a request.
-    pub fn of_uri(uri: &axum::http::Uri) -> Params {
+    pub fn from_uri(uri: &axum::http::Uri) -> Params {
         Params::parse(uri.query().unwrap_or_default().as_bytes())
     }
 
@@ -46,9 +46,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_survives_a_link() {
+    fn values_round_trip_through_url() {
         let link = url("/messages", &[("q", "a+b@c&d=\"é\""), ("after", "")]);
-        let params = Params::of_uri(&link.parse().unwrap());
+        let params = Params::from_uri(&link.parse().unwrap());
         assert_eq!(params.get("q"), Some("a+b@c&d=\"é\""));
         assert!(!link.contains("after"));
     }

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use bytes::Bytes;
-use delivery::http::{self, Dialed, Dialer, Forwarding, Url};
+use delivery::http::{self, DialedConnection, Dialer, Forwarding, Url};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
@@ -27,7 +27,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for the response's body. The status counts without it.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Octets of a response's body that are read in order to keep the connection.
-const BODY_OCTETS_MAX: usize = 16 * 1024;
+const BODY_BYTES_MAX: usize = 16 * 1024;
 /// A connection is used for so long. A new one follows changes in the DNS.
 const LIFETIME: Duration = Duration::from_secs(60);
 
@@ -38,7 +38,7 @@ pub(crate) struct Connection {
     forwarding: Option<Forwarding>,
     opened: Instant,
     /// The last response was read to its end.
-    clean: bool,
+    response_drained: bool,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
@@ -55,48 +55,51 @@ impl Connection {
             let addresses = addresses.map_err(|error| error.to_string())?;
             guard::check(&addresses, url.secure, networks)?;
             let dialed = dialer.connect(url, &addresses).await;
-            let Dialed { socket, forwarding } = dialed.map_err(|error| error.to_string())?;
+            let DialedConnection { socket, forwarding } =
+                dialed.map_err(|error| error.to_string())?;
             // A socket that refuses this is only slower.
             let _ = socket.set_nodelay(true);
             if !url.secure {
-                return Connection::over(socket, forwarding).await;
+                return Connection::handshake(socket, forwarding).await;
             }
-            let advice = |why: String| {
-                why.replace(
+            let advice = |reason: String| {
+                reason.replace(
                     "the file that --tls-ca names or the Secret that `caSecretName` names",
                     "`ca.crt` of the sink's Secret",
                 )
             };
-            let stream = http::secure(tls, url, socket).await.map_err(advice)?;
-            Connection::over(stream, None).await
+            let stream = http::tls_handshake(tls, url, socket)
+                .await
+                .map_err(advice)?;
+            Connection::handshake(stream, None).await
         };
         let opened = timeout(CONNECT_TIMEOUT, open).await;
         opened.map_err(|_| format!("cannot connect within {CONNECT_TIMEOUT:?}"))?
     }
 
-    async fn over(
+    async fn handshake(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         forwarding: Option<Forwarding>,
     ) -> Result<Connection, String> {
         let (sender, driver) = http1::handshake(TokioIo::new(stream))
             .await
-            .map_err(explain)?;
+            .map_err(describe_error)?;
         Ok(Connection {
             sender,
             forwarding,
             opened: Instant::now(),
-            clean: true,
+            response_drained: true,
             _driver: AbortOnDropHandle::new(tokio::spawn(driver)),
         })
     }
 
     pub fn is_reusable(&self) -> bool {
-        self.clean && !self.sender.is_closed() && self.opened.elapsed() < LIFETIME
+        self.response_drained && !self.sender.is_closed() && self.opened.elapsed() < LIFETIME
     }
 
     /// Sends one request. An error means that the connection broke.
     pub async fn send(&mut self, mut request: Request<Full<Bytes>>) -> Result<Outcome, String> {
-        self.clean = false;
+        self.response_drained = false;
         if let Some(forwarding) = &self.forwarding {
             forwarding.apply(&mut request);
         }
@@ -105,30 +108,35 @@ impl Connection {
             self.sender.send_request(request).await
         };
         let Ok(response) = timeout(RESPONSE_TIMEOUT, exchange).await else {
-            let why = format!("the receiver did not answer within {RESPONSE_TIMEOUT:?}");
-            return Ok(Outcome::unavailable(&why));
+            let reason = format!("the receiver did not answer within {RESPONSE_TIMEOUT:?}");
+            return Ok(Outcome::unavailable(&reason));
         };
-        let (head, body) = response.map_err(explain)?.into_parts();
+        let (head, body) = response.map_err(describe_error)?.into_parts();
         // The body of this response may quote the credentials.
         if self.forwarding.is_some() && head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
-            let why = "the proxy returned 407; check the user name and password in HTTP_PROXY";
-            return Ok(Outcome::unavailable(why));
+            let reason = "the proxy returned 407; check the user name and password in HTTP_PROXY";
+            return Ok(Outcome::unavailable(reason));
         }
         let mut text = Vec::new();
-        self.clean = timeout(BODY_TIMEOUT, read_body(body, &mut text))
+        self.response_drained = timeout(BODY_TIMEOUT, read_body(body, &mut text))
             .await
             .unwrap_or(false);
         let retry_after = head
             .headers
             .get(RETRY_AFTER)
             .and_then(|value| value.to_str().ok());
-        Ok(Outcome::of(head.status, retry_after, &text, now_ms()))
+        Ok(Outcome::from_response(
+            head.status,
+            retry_after,
+            &text,
+            now_ms(),
+        ))
     }
 }
 
 /// Returns whether the body was read to its end.
 async fn read_body(mut body: Incoming, into: &mut Vec<u8>) -> bool {
-    while into.len() <= BODY_OCTETS_MAX {
+    while into.len() <= BODY_BYTES_MAX {
         match body.frame().await {
             None => return true,
             Some(Ok(frame)) => into.extend_from_slice(&frame.into_data().unwrap_or_default()),
@@ -138,7 +146,7 @@ async fn read_body(mut body: Incoming, into: &mut Vec<u8>) -> bool {
     false
 }
 
-fn explain(error: hyper::Error) -> String {
+fn describe_error(error: hyper::Error) -> String {
     match error.source() {
         Some(cause) => format!("the request failed: {error}: {cause}"),
         None => format!("the request failed: {error}"),

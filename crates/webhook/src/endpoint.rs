@@ -32,7 +32,7 @@ const BACKOFF_FLOOR: Duration = Duration::from_secs(1);
 /// A failing sink is logged this often; the metrics count every failure.
 const LOG_EVERY: Duration = Duration::from_secs(300);
 /// Octets to reserve for the JSON of a usual event.
-const EVENT_OCTETS: usize = 768;
+const EVENT_BYTES: usize = 768;
 
 /// Everything that is declared about a sink. A change makes a new [`Endpoint`].
 #[derive(PartialEq)]
@@ -40,7 +40,7 @@ pub(crate) struct Settings {
     pub sink: Arc<Sink>,
     pub networks: Vec<IpNet>,
     /// The sink is in the RelayCluster's namespace.
-    pub is_administrators: bool,
+    pub in_cluster_namespace: bool,
     pub has_history: bool,
     /// The CA bundle of this node's pool.
     pub pool_ca: Option<CaBundle>,
@@ -56,17 +56,17 @@ struct Target {
 impl Target {
     fn new(settings: &Settings, tls_ca: Option<&Path>) -> Result<Target, String> {
         let url = Url::parse_allowing_http(&settings.sink.url)
-            .map_err(|why| format!("the sink's URL cannot be used: {why}"))?;
+            .map_err(|reason| format!("the sink's URL cannot be used: {reason}"))?;
         let secret = settings.sink.secrets.as_ref().ok_or("this node has no signing secret for the sink; check the sink's Secret and `postroad config status`")?;
         let ca = secret
             .ca
             .iter()
             .chain(settings.pool_ca.as_deref().unwrap_or_default())
-            .filter_map(|der| keys::Certificate::of(der));
+            .filter_map(|der| keys::Certificate::from_der(der));
         let tls = TlsClients::trusting(tls_ca, ca.collect()).map_err(|error| error.to_string())?;
         Ok(Target {
             url,
-            tls: tls.known.into(),
+            tls: tls.verified.into(),
             signer: Signer::new(&secret.keys),
         })
     }
@@ -86,7 +86,7 @@ impl Target {
 }
 
 #[derive(Default)]
-struct State {
+struct EndpointState {
     idle: Vec<Connection>,
     paused_until: Option<Instant>,
     logged: Option<Instant>,
@@ -110,7 +110,7 @@ pub(crate) struct Endpoint {
     proxies: Proxies,
     permits: Semaphore,
     succeeded: Notify,
-    state: Mutex<State>,
+    state: Mutex<EndpointState>,
 }
 
 /// The declared sinks by name.
@@ -154,7 +154,7 @@ impl Endpoint {
     }
 
     /// What is wrong before any request is made.
-    pub fn problem(&self) -> Option<String> {
+    pub fn config_problem(&self) -> Option<String> {
         match self.settings.has_history {
             true => self.target.as_ref().err().cloned(),
             false => Some("the history is off; set `events.days` of the RelayCluster".into()),
@@ -169,7 +169,7 @@ impl Endpoint {
             events[0].id,
             events[count - 1].id
         );
-        let mut body = Vec::with_capacity(count * EVENT_OCTETS);
+        let mut body = Vec::with_capacity(count * EVENT_BYTES);
         let events: Vec<&Event> = events.iter().map(Arc::as_ref).collect();
         Event::write_json_array(&events, &mut body);
         let outcome = self.post(&id, body.into()).await;
@@ -183,7 +183,7 @@ impl Endpoint {
     pub async fn post(&self, id: &str, body: Bytes) -> Outcome {
         // Boxed, because the state of a TLS handshake would otherwise be part of every idle stream.
         let outcome = Box::pin(self.exchange(id, body)).await;
-        let outcome = outcome.unwrap_or_else(|why| Outcome::unavailable(&why));
+        let outcome = outcome.unwrap_or_else(|reason| Outcome::unavailable(&reason));
         if outcome.verdict == Verdict::Accepted {
             self.succeeded.notify_waiters();
             return outcome;
@@ -205,8 +205,8 @@ impl Endpoint {
     async fn exchange(&self, id: &str, body: Bytes) -> Result<Outcome, String> {
         let target = self.target.as_ref().map_err(String::clone)?;
         let _permit = self.permits.acquire().await;
-        let kept = self.state().idle.pop().filter(Connection::is_reusable);
-        if let Some(connection) = kept {
+        let pooled = self.state().idle.pop().filter(Connection::is_reusable);
+        if let Some(connection) = pooled {
             let request = target.request(id, body.clone())?;
             // An error does not count: the receiver may have closed the idle connection just now.
             if let Ok(outcome) = self.send(connection, request).await {
@@ -216,7 +216,7 @@ impl Endpoint {
         let dialer = Dialer {
             resolver: &self.resolver,
             proxies: &self.proxies,
-            proxy_may_resolve: self.settings.is_administrators,
+            proxy_may_resolve: self.settings.in_cluster_namespace,
         };
         let networks = &self.settings.networks;
         let connection = Connection::open(&target.url, &target.tls, dialer, networks).await?;
@@ -267,7 +267,7 @@ impl Endpoint {
         self.lag.set(lag_ms as f64 / 1000.0);
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, EndpointState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,7 +17,7 @@ const PAGE_EVENTS: usize = 1_000;
 /// Recent events in memory: two pages, so that a sink can send one while the next arrives.
 const WINDOW_EVENTS: usize = 2 * PAGE_EVENTS;
 /// The pause after a read that reached the end. Without it, every message would cost a call to the queue.
-const PACE: Duration = Duration::from_millis(500);
+const READ_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a read waits at an idle shard.
 const LONG_POLL: Duration = Duration::from_secs(20);
 /// The pause after a failed read.
@@ -121,7 +121,7 @@ impl Feed {
         let page = history.read(after, filter, limit, Duration::ZERO).await?;
         if page.next <= after {
             // This replica is behind the one that filled the window.
-            sleep(PACE).await;
+            sleep(READ_INTERVAL).await;
         }
         Ok((page.events.into_iter().map(Arc::new).collect(), page.next))
     }
@@ -164,7 +164,7 @@ async fn read_more(
         }
     });
     if page.at_end {
-        sleep(PACE).await;
+        sleep(READ_INTERVAL).await;
     }
     Ok(())
 }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_window_answers_only_for_what_it_holds() {
+    fn window_serves_only_its_cached_range() {
         let id = |index| EventId {
             index,
             ..EventId::default()

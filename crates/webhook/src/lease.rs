@@ -4,36 +4,39 @@
 
 use std::time::Duration;
 
-use proto::client::{RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_OCTETS_MAX, Written};
+use proto::client::{RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, WriteOutcome};
 use proto::{CallError, v1};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::now_ms;
-use crate::stored::{OWNER, Owner, Shard, delete, put};
+use crate::stored::{OWNER_KEY, Owner, Shard, delete, put};
 
 /// How often the owner renews the lease and commits cursors. A crash repeats the events of this time.
-pub(crate) const RENEW: Duration = Duration::from_secs(4);
+pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 /// The owner stops so long after it began its last successful renewal. That outlasts an election in the queue.
-const VALID: Duration = Duration::from_secs(13);
+const LEASE_VALIDITY: Duration = Duration::from_secs(13);
 /// Candidates wait so long for a renewal.
 const EXPIRY: Duration = Duration::from_secs(15);
 /// Candidates read the lease at least this often.
-pub(crate) const POLL: Duration = Duration::from_secs(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest random delay before a claim, which spreads the shards over the nodes.
 const CLAIM_DELAY: Duration = Duration::from_millis(500);
 /// Records of the largest size that fit into one entry beside the lease.
-const WRITES_MAX: usize = RECORD_WRITE_OCTETS_MAX / (RECORD_KEY_MAX + RECORD_VALUE_MAX) - 1;
+const WRITES_MAX: usize = RECORD_WRITE_BYTES_MAX / (RECORD_KEY_MAX + RECORD_VALUE_MAX) - 1;
 
-const _: () = assert!(3 * RENEW.as_secs() < VALID.as_secs() && VALID.as_secs() < EXPIRY.as_secs());
+const _: () = assert!(
+    3 * RENEW_INTERVAL.as_secs() < LEASE_VALIDITY.as_secs()
+        && LEASE_VALIDITY.as_secs() < EXPIRY.as_secs()
+);
 // The manual promises a new owner within half a minute.
-const _: () = assert!(EXPIRY.as_secs() + 2 * POLL.as_secs() < 30);
+const _: () = assert!(EXPIRY.as_secs() + 2 * POLL_INTERVAL.as_secs() < 30);
 
 /// What a candidate has seen of a lease. Time is an argument.
 #[derive(Default)]
-pub(crate) struct Observer(Option<(u64, Instant)>);
+pub(crate) struct LeaseObserver(Option<(u64, Instant)>);
 
-impl Observer {
+impl LeaseObserver {
     /// Whether a lease with this revision has expired.
     pub fn expired(&mut self, revision: u64, now: Instant) -> bool {
         self.0.take_if(|(seen, _)| *seen != revision);
@@ -114,7 +117,7 @@ impl Lease {
         self.shard
             .write(v1::RecordWrite {
                 expected,
-                ..delete(OWNER)
+                ..delete(OWNER_KEY)
             })
             .await
     }
@@ -128,16 +131,16 @@ impl Lease {
             let mut all = writes.to_vec();
             all.push(v1::RecordWrite {
                 expected: Some(self.revision),
-                ..put(OWNER, &self.owner, 0)
+                ..put(OWNER_KEY, &self.owner, 0)
             });
             let written = records.write(self.shard.number, all, Vec::new()).await?;
-            if let Written::Applied { revision } = written {
+            if let WriteOutcome::Applied { revision } = written {
                 self.revision = revision;
-                self.deadline.send_replace(began + VALID);
+                self.deadline.send_replace(began + LEASE_VALIDITY);
                 return Ok(true);
             }
             // The conflict may be with a write of our own whose answer was lost.
-            match self.shard.get::<Owner>(OWNER).await? {
+            match self.shard.get::<Owner>(OWNER_KEY).await? {
                 Some(found) if found.value.claim == self.owner.claim => {
                     self.revision = found.revision
                 }
@@ -153,10 +156,10 @@ mod tests {
 
     #[test]
     fn a_lease_expires_only_without_renewal() {
-        let (mut observer, start) = (Observer::default(), Instant::now());
+        let (mut observer, start) = (LeaseObserver::default(), Instant::now());
         assert!(!observer.expired(1, start));
         assert!(!observer.expired(2, start + EXPIRY));
-        assert!(!observer.expired(2, start + EXPIRY + VALID));
+        assert!(!observer.expired(2, start + EXPIRY + LEASE_VALIDITY));
         assert!(observer.expired(2, start + EXPIRY * 2));
     }
 }

@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::endpoint::{Endpoint, Endpoints, Settings};
-use crate::lease::{Lease, Observer, POLL};
+use crate::lease::{Lease, LeaseObserver, POLL_INTERVAL};
 use crate::now_ms;
 use crate::owner::ShardOwner;
-use crate::stored::{OWNER, Owner, Shard};
+use crate::stored::{OWNER_KEY, Owner, Shard};
 
 /// How often a node checks whether the stored format has records yet. The check makes no call.
 const FORMAT_POLL: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ impl Webhooks {
                             shard,
                             node: self.node.clone(),
                             declared: declared.subscribe(),
-                            observer: Observer::default(),
+                            observer: LeaseObserver::default(),
                         };
                         tasks.spawn(candidate.run(stop.clone()));
                     }
@@ -88,7 +88,7 @@ impl Webhooks {
             let settings = Settings {
                 sink: sink.clone(),
                 networks: catalog.sink_networks().to_vec(),
-                is_administrators: sink.namespace == catalog.cluster_namespace(),
+                in_cluster_namespace: sink.namespace == catalog.cluster_namespace(),
                 has_history: catalog.events().days > 0,
                 pool_ca: pool_ca.clone(),
             };
@@ -118,7 +118,7 @@ struct Candidate {
     shard: Shard,
     node: String,
     declared: watch::Receiver<Endpoints>,
-    observer: Observer,
+    observer: LeaseObserver,
 }
 
 impl Candidate {
@@ -139,12 +139,12 @@ impl Candidate {
                     tracing::debug!(shard = self.shard.number, %error, "cannot claim the webhook lease")
                 }
             }
-            sleep(POLL.mul_f64(rand::random_range(0.5..1.0))).await;
+            sleep(POLL_INTERVAL.mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 
     async fn try_acquire(&mut self) -> Result<Option<Lease>, CallError> {
-        let revision = match self.shard.get::<Owner>(OWNER).await? {
+        let revision = match self.shard.get::<Owner>(OWNER_KEY).await? {
             Some(held)
                 if held.value.node.is_empty()
                     || self.observer.expired(held.revision, Instant::now()) =>

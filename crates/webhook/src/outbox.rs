@@ -22,7 +22,7 @@ const SPLIT_AFTER: u32 = 4;
 /// convict it.
 const TRIES_PER_PROBE: u32 = 2;
 /// Counted refusals that make a dead letter. Where 30 % of requests fail at random, so many in a row have a chance of 4e-9.
-const STRIKES: u32 = 16;
+const DEAD_LETTER_STRIKES: u32 = 16;
 /// Different probes to choose from: the receiver may refuse some of them too.
 const PROBES_MAX: usize = 100;
 /// Events that are read ahead to find probes. One message with many recipients can fill several batches.
@@ -33,15 +33,15 @@ const READ_AHEAD_MAX: usize = 5_000;
 pub(crate) enum Step {
     /// Wait for more events, at most until this time.
     Wait(Option<Instant>),
-    /// Post these, then call [`Outbox::answered`].
+    /// Post these, then call [`Outbox::on_response`].
     Send(Vec<Arc<Event>>),
-    /// Store this dead letter, then call [`Outbox::set_aside`].
+    /// Store this dead letter, then call [`Outbox::on_dead_letter_result`].
     SetAside(Arc<Event>),
 }
 
 /// The evidence against the first pending event.
 #[derive(Default)]
-struct Trial {
+struct ProbeState {
     strikes: u32,
     /// Further refusals that count before another probe is needed.
     tries: u32,
@@ -68,7 +68,7 @@ pub(crate) struct Outbox {
     /// So many events at the front were refused together.
     suspects: usize,
     failures: u32,
-    trial: Option<Trial>,
+    probing: Option<ProbeState>,
 }
 
 impl Outbox {
@@ -85,7 +85,7 @@ impl Outbox {
             batch: 0,
             suspects: 0,
             failures: 0,
-            trial: None,
+            probing: None,
         }
     }
 
@@ -111,7 +111,7 @@ impl Outbox {
     pub fn has_room(&self) -> bool {
         let count = self.pending.len();
         count < self.batch_events
-            || (self.trial.is_some()
+            || (self.probing.is_some()
                 && count < READ_AHEAD_MAX
                 && self.probes().count() < PROBES_MAX)
     }
@@ -131,8 +131,8 @@ impl Outbox {
             return Step::Wait(None);
         };
         let probe = self.due_probe();
-        if let Some(trial) = &mut self.trial {
-            if trial.strikes >= STRIKES {
+        if let Some(trial) = &mut self.probing {
+            if trial.strikes >= DEAD_LETTER_STRIKES {
                 return Step::SetAside(first);
             }
             trial.in_flight.clone_from(&probe);
@@ -150,8 +150,8 @@ impl Outbox {
     }
 
     /// Takes the result of the last [`Step::Send`], and returns the back-off.
-    pub fn answered(&mut self, verdict: Verdict) -> Duration {
-        if let Some(trial) = &mut self.trial
+    pub fn on_response(&mut self, verdict: Verdict) -> Duration {
+        if let Some(trial) = &mut self.probing
             && let Some(probe) = trial.in_flight.take()
         {
             trial.probe_is_due = false;
@@ -186,7 +186,7 @@ impl Outbox {
             }
             Verdict::Refused | Verdict::TooLarge if persistent => {
                 self.suspects = 1;
-                let trial = self.trial.get_or_insert_default();
+                let trial = self.probing.get_or_insert_default();
                 trial.strikes += u32::from(trial.tries > 0);
                 trial.tries = trial.tries.saturating_sub(1);
                 trial.probe_is_due = trial.tries == 0;
@@ -197,16 +197,16 @@ impl Outbox {
     }
 
     /// Takes the result of [`Step::SetAside`], and returns the back-off. An event that was not stored stays first in line.
-    pub fn set_aside(&mut self, stored: bool) -> Duration {
+    pub fn on_dead_letter_result(&mut self, stored: bool) -> Duration {
         if stored {
             self.advance();
             return Duration::ZERO;
         }
         // The event gets another try before each attempt to store it, because the receiver may have been repaired.
-        self.trial = Some(Trial {
-            strikes: STRIKES - 1,
+        self.probing = Some(ProbeState {
+            strikes: DEAD_LETTER_STRIKES - 1,
             tries: 1,
-            ..Trial::default()
+            ..ProbeState::default()
         });
         BACKOFF_MAX
     }
@@ -218,7 +218,7 @@ impl Outbox {
         }
         self.suspects = self.suspects.saturating_sub(count);
         self.failures = 0;
-        self.trial = None;
+        self.probing = None;
     }
 
     fn back_off(&mut self) -> Duration {
@@ -240,7 +240,7 @@ impl Outbox {
     }
 
     fn due_probe(&self) -> Option<Arc<Event>> {
-        let trial = self.trial.as_ref().filter(|trial| trial.probe_is_due)?;
+        let trial = self.probing.as_ref().filter(|trial| trial.probe_is_due)?;
         let probes: Vec<_> = self.probes().chain(&trial.accepted).collect();
         Some(Arc::clone(probes[trial.choice.checked_rem(probes.len())?]))
     }

@@ -11,8 +11,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::endpoint::Endpoints;
 use crate::feed::{self, Feed};
-use crate::lease::{Lease, RENEW};
-use crate::stored::{Action, CURSORS, Cursor, DEAD_LETTER_LIFE_MS, REQUESTS, Request, Shard, put};
+use crate::lease::{Lease, RENEW_INTERVAL};
+use crate::stored::{
+    Action, CURSOR_PREFIX, Cursor, DEAD_LETTER_TTL_MS, REQUEST_PREFIX, Request, Shard, put,
+};
 use crate::stream::Stream;
 use crate::{now_ms, requests};
 
@@ -22,7 +24,7 @@ const IDLE_COMMIT: Duration = Duration::from_secs(300);
 const DELETED_GRACE_MS: u64 = 600_000;
 
 /// A cursor as the queue has it.
-struct Committed {
+struct CommittedCursor {
     cursor: Cursor,
     /// Not 0 for a deleted sink.
     expires_ms: u64,
@@ -35,7 +37,7 @@ pub(crate) struct ShardOwner {
     lease: Lease,
     feed: Option<Arc<Feed>>,
     streams: BTreeMap<String, Stream>,
-    committed: BTreeMap<String, Committed>,
+    committed: BTreeMap<String, CommittedCursor>,
     /// The last cursors of streams whose sinks were deleted, until they are written.
     stopped: BTreeMap<String, Cursor>,
     requests: BTreeMap<String, AbortOnDropHandle<()>>,
@@ -45,11 +47,11 @@ pub(crate) struct ShardOwner {
 impl ShardOwner {
     pub async fn load(shard: Shard, node: String, lease: Lease) -> Result<ShardOwner, CallError> {
         let mut committed = BTreeMap::new();
-        for found in shard.list::<Cursor>(CURSORS).await? {
-            let name = found.key[CURSORS.len()..].to_owned();
+        for found in shard.list::<Cursor>(CURSOR_PREFIX).await? {
+            let name = found.key[CURSOR_PREFIX.len()..].to_owned();
             committed.insert(
                 name,
-                Committed {
+                CommittedCursor {
                     cursor: found.value,
                     expires_ms: found.expires_ms,
                 },
@@ -84,7 +86,7 @@ impl ShardOwner {
             }
             failing = result.is_err();
             tokio::select! {
-                () = sleep(RENEW) => {}
+                () = sleep(RENEW_INTERVAL) => {}
                 Ok(()) = declared.changed() => {}
             }
         }
@@ -168,13 +170,13 @@ impl ShardOwner {
     async fn commit(&mut self, cursors: Vec<(String, Cursor)>) -> Result<(), CallError> {
         let writes: Vec<_> = cursors
             .iter()
-            .map(|(name, cursor)| put(&format!("{CURSORS}{name}"), cursor, 0))
+            .map(|(name, cursor)| put(&format!("{CURSOR_PREFIX}{name}"), cursor, 0))
             .collect();
         self.lease.renew(&writes).await?;
         for (name, cursor) in cursors {
             self.committed.insert(
                 name,
-                Committed {
+                CommittedCursor {
                     cursor,
                     expires_ms: 0,
                 },
@@ -196,12 +198,16 @@ impl ShardOwner {
             let end_ms = (!declared).then(|| now_ms() + DELETED_GRACE_MS);
             let mut writes = Vec::new();
             for letter in self.shard.dead_letters(name).await? {
-                let usual_ms = letter.value.time_ms + DEAD_LETTER_LIFE_MS;
+                let usual_ms = letter.value.time_ms + DEAD_LETTER_TTL_MS;
                 writes.push(put(&letter.key, &letter.value, end_ms.unwrap_or(usual_ms)));
             }
             // The cursor comes last, so that the next owner repeats interrupted work.
             let expires_ms = end_ms.unwrap_or(0);
-            writes.push(put(&format!("{CURSORS}{name}"), &known.cursor, expires_ms));
+            writes.push(put(
+                &format!("{CURSOR_PREFIX}{name}"),
+                &known.cursor,
+                expires_ms,
+            ));
             self.lease.renew(&writes).await?;
             known.expires_ms = expires_ms;
         }
@@ -211,7 +217,7 @@ impl ShardOwner {
 
     async fn take_requests(&mut self) -> Result<(), CallError> {
         self.requests.retain(|_, task| !task.is_finished());
-        for request in self.shard.list::<Request>(REQUESTS).await? {
+        for request in self.shard.list::<Request>(REQUEST_PREFIX).await? {
             if request.value.answer.is_some() || self.requests.contains_key(&request.key) {
                 continue;
             }
@@ -221,7 +227,8 @@ impl ShardOwner {
             }
             let endpoint = self.streams.get(name).map(|stream| stream.endpoint.clone());
             let key = request.key.clone();
-            let task = requests::answer(self.shard.clone(), self.node.clone(), endpoint, request);
+            let task =
+                requests::handle_request(self.shard.clone(), self.node.clone(), endpoint, request);
             self.requests
                 .insert(key, AbortOnDropHandle::new(tokio::spawn(task)));
         }

@@ -12,7 +12,7 @@ use crate::endpoint::{Endpoint, Settings};
 use crate::response::{Outcome, Verdict};
 
 /// Posts an empty body. Returns the outcome and what the proxy received.
-async fn post(url: &str, is_administrators: bool, response: &'static str) -> (Outcome, String) {
+async fn post(url: &str, in_cluster_namespace: bool, response: &'static str) -> (Outcome, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = format!("http://ann:hunter2@{}", listener.local_addr().unwrap());
     let received = Arc::new(Mutex::new(String::new()));
@@ -31,7 +31,7 @@ async fn post(url: &str, is_administrators: bool, response: &'static str) -> (Ou
             ..Sink::default()
         }),
         networks: Vec::new(),
-        is_administrators,
+        in_cluster_namespace,
         has_history: true,
         pool_ca: None,
     };
@@ -65,12 +65,12 @@ async fn an_administrators_webhook_goes_through_the_proxy() {
 
 #[tokio::test]
 async fn a_proxy_does_not_bypass_the_address_guard() {
-    for (url, is_administrators, expected) in [
+    for (url, in_cluster_namespace, expected) in [
         ("https://unknown.test", false, "administrator's resource"),
         ("https://private.test", false, "sinkNetworks"),
         ("https://private.test", true, "sinkNetworks"),
     ] {
-        let (outcome, received) = post(url, is_administrators, ACCEPTED).await;
+        let (outcome, received) = post(url, in_cluster_namespace, ACCEPTED).await;
         assert!(outcome.text.contains(expected), "{url}: {}", outcome.text);
         assert_eq!(received, "", "{url}");
     }

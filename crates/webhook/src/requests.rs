@@ -9,17 +9,17 @@ use proto::v1;
 use crate::endpoint::Endpoint;
 use crate::now_ms;
 use crate::response::{Verdict, one_line};
-use crate::stored::{Action, Answer, Request, Shard, Stored, delete, put};
+use crate::stored::{Action, Answer, Request, Shard, StoredRecord, delete, put};
 
 /// A redelivery begins no request after this time, because the command is waiting for its answer.
 const REDELIVERY_TIME_MAX: Duration = Duration::from_secs(45);
 
 /// Carries out a request and stores the answer. The owner has already committed the cursor of a replay.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     shard: Shard,
     node: String,
     endpoint: Option<Arc<Endpoint>>,
-    mut request: Stored<Request>,
+    mut request: StoredRecord<Request>,
 ) {
     let result = match (endpoint, request.value.action) {
         (None, _) => {
@@ -48,7 +48,7 @@ pub(crate) async fn answer(
 }
 
 async fn test(endpoint: &Endpoint, node: &str) -> Result<String, String> {
-    if let Some(problem) = endpoint.problem() {
+    if let Some(problem) = endpoint.config_problem() {
         return Err(problem);
     }
     let id = format!("test-{:016x}", rand::random::<u64>());

@@ -36,18 +36,23 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     /// There was no response.
-    pub fn unavailable(why: &str) -> Outcome {
+    pub fn unavailable(reason: &str) -> Outcome {
         Outcome {
             verdict: Verdict::Unavailable,
-            text: one_line(why),
+            text: one_line(reason),
             pause: Duration::ZERO,
         }
     }
 
     /// Interprets a response.
-    pub fn of(status: StatusCode, retry_after: Option<&str>, body: &[u8], now_ms: u64) -> Outcome {
-        let asked = retry_after.and_then(|text| parse_retry_after(text.trim(), now_ms));
-        let (verdict, pause) = match (status.as_u16(), asked) {
+    pub fn from_response(
+        status: StatusCode,
+        retry_after: Option<&str>,
+        body: &[u8],
+        now_ms: u64,
+    ) -> Outcome {
+        let requested_pause = retry_after.and_then(|text| parse_retry_after(text.trim(), now_ms));
+        let (verdict, pause) = match (status.as_u16(), requested_pause) {
             (200..=299, _) => (Verdict::Accepted, Duration::ZERO),
             (_, Some(pause)) => (Verdict::Unavailable, pause.min(RETRY_AFTER_MAX)),
             (410, _) => (Verdict::Unavailable, GONE_PAUSE),
@@ -97,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_and_retry_after_decide() {
+    fn outcome_depends_on_status_and_retry_after() {
         for (status, header, verdict, seconds) in [
             (204, Some("5"), Accepted, 0),
             (302, None, Unavailable, 0),
@@ -112,7 +117,7 @@ mod tests {
             (503, Some("Thu, 01 Jan 1970 00:00:01 GMT"), Unavailable, 0),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let outcome = Outcome::of(status, header, b"a\nb", 30_000);
+            let outcome = Outcome::from_response(status, header, b"a\nb", 30_000);
             let found = (outcome.verdict, outcome.pause.as_secs());
             assert_eq!(found, (verdict, seconds), "{status} {header:?}");
             assert!(!outcome.text.contains('\n'));

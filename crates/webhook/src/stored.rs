@@ -6,16 +6,16 @@ use prost::Message;
 use proto::{CallError, QueueClient, v1};
 
 /// The key of the [`Owner`].
-pub const OWNER: &str = "sink-owner/";
+pub const OWNER_KEY: &str = "sink-owner/";
 /// The prefix of each [`Cursor`]; the sink follows.
-pub const CURSORS: &str = "sink-cursor/";
+pub const CURSOR_PREFIX: &str = "sink-cursor/";
 /// The prefix of each [`DeadLetter`]; the sink and the event's id follow.
-pub const DEAD_LETTERS: &str = "sink-dead/";
+pub const DEAD_LETTER_PREFIX: &str = "sink-dead/";
 /// The prefix of each [`Request`]; the sink and a random number follow.
-pub const REQUESTS: &str = "sink-request/";
+pub const REQUEST_PREFIX: &str = "sink-request/";
 
 /// How long a dead letter is kept: long enough to repair a receiver, but not for ever, because it holds addresses.
-pub(crate) const DEAD_LETTER_LIFE_MS: u64 = 30 * 24 * 3600 * 1000;
+pub(crate) const DEAD_LETTER_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// The lease on the shard's cursors. Each renewal gives the record a new revision.
 #[derive(Clone, PartialEq, Message)]
@@ -148,7 +148,7 @@ pub struct Answer {
 }
 
 /// A decoded record.
-pub struct Stored<T> {
+pub struct StoredRecord<T> {
     /// The whole key.
     pub key: String,
     /// The value.
@@ -184,7 +184,7 @@ impl Shard {
     pub async fn get<T: Message + Default>(
         &self,
         key: &str,
-    ) -> Result<Option<Stored<T>>, CallError> {
+    ) -> Result<Option<StoredRecord<T>>, CallError> {
         let keys = vec![Bytes::from(key.to_owned())];
         let mut found = self.queue.records().get(self.number, keys).await?;
         found.pop().flatten().map(decode).transpose()
@@ -194,7 +194,7 @@ impl Shard {
     pub async fn list<T: Message + Default>(
         &self,
         prefix: &str,
-    ) -> Result<Vec<Stored<T>>, CallError> {
+    ) -> Result<Vec<StoredRecord<T>>, CallError> {
         let (records, prefix) = (self.queue.records(), Bytes::from(prefix.to_owned()));
         let found = records
             .list(self.number, prefix, Bytes::new(), u32::MAX)
@@ -203,8 +203,11 @@ impl Shard {
     }
 
     /// A sink's dead letters, in the order of their events.
-    pub async fn dead_letters(&self, sink: &str) -> Result<Vec<Stored<DeadLetter>>, CallError> {
-        self.list(&format!("{DEAD_LETTERS}{sink}/")).await
+    pub async fn dead_letters(
+        &self,
+        sink: &str,
+    ) -> Result<Vec<StoredRecord<DeadLetter>>, CallError> {
+        self.list(&format!("{DEAD_LETTER_PREFIX}{sink}/")).await
     }
 
     /// Writes one record. A write whose expected revision does not match is skipped.
@@ -234,12 +237,12 @@ pub fn delete(key: &str) -> v1::RecordWrite {
     }
 }
 
-fn decode<T: Message + Default>(record: v1::Record) -> Result<Stored<T>, CallError> {
+fn decode<T: Message + Default>(record: v1::Record) -> Result<StoredRecord<T>, CallError> {
     let key = String::from_utf8_lossy(&record.key).into_owned();
     let value = T::decode(record.value).map_err(|error| CallError::Declined {
         text: format!("the record {key} cannot be read: {error}"),
     })?;
-    Ok(Stored {
+    Ok(StoredRecord {
         key,
         value,
         revision: record.revision,

@@ -16,7 +16,7 @@ use crate::feed::{Feed, READ_RETRY};
 use crate::now_ms;
 use crate::outbox::{Outbox, Step};
 use crate::response::{Outcome, Verdict, one_line};
-use crate::stored::{Cursor, DEAD_LETTER_LIFE_MS, DEAD_LETTERS, DeadLetter, Shard, put};
+use crate::stored::{Cursor, DEAD_LETTER_PREFIX, DEAD_LETTER_TTL_MS, DeadLetter, Shard, put};
 
 /// Events in one read, unless a batch is larger. A failing stream holds them in memory.
 const READ_EVENTS: usize = 256;
@@ -40,7 +40,7 @@ impl Stream {
         mut cursor: Cursor,
     ) -> Stream {
         cursor.suspended = endpoint.settings.sink.suspended;
-        cursor.problem = endpoint.problem().unwrap_or_default();
+        cursor.problem = endpoint.config_problem().unwrap_or_default();
         cursor.oldest_ms = 0;
         let (progress, cursor) = watch::channel(cursor);
         let task = feed.zip(endpoint.filter()).map(|(feed, filter)| {
@@ -103,14 +103,14 @@ impl Sender {
                 }
                 Step::Send(batch) => {
                     let verdict = self.send(&batch, start.pass).await;
-                    let delay = outbox.answered(verdict);
+                    let delay = outbox.on_response(verdict);
                     self.publish(&outbox);
                     self.endpoint.back_off(delay).await;
                 }
                 Step::SetAside(event) => {
                     let stored = self.store_dead_letter(&event).await;
-                    self.report(stored.as_ref().err());
-                    sleep(outbox.set_aside(stored.is_ok())).await;
+                    self.record_problem(stored.as_ref().err());
+                    sleep(outbox.on_dead_letter_result(stored.is_ok())).await;
                 }
             }
         }
@@ -120,7 +120,7 @@ impl Sender {
         let history = self.shard.queue.history();
         loop {
             let found = history.seek(self.shard.number, time_ms).await;
-            self.report(found.as_ref().err());
+            self.record_problem(found.as_ref().err());
             match found {
                 Ok(position) => return position,
                 Err(_) => sleep(READ_RETRY).await,
@@ -134,7 +134,7 @@ impl Sender {
             let page = self.feed.read(after, &self.filter, limit).await;
             // While events are pending, the receiver's response is the problem to show.
             if outbox.oldest_ms() == 0 {
-                self.report(page.as_ref().err());
+                self.record_problem(page.as_ref().err());
             }
             match page {
                 Ok((events, next)) => outbox.push(events, next, Instant::now()),
@@ -160,7 +160,10 @@ impl Sender {
 
     async fn store_dead_letter(&self, event: &Event) -> Result<(), CallError> {
         let (sink, id) = (self.endpoint.name.as_str(), event.id);
-        let key = format!("{DEAD_LETTERS}{sink}/{:020}-{:010}", id.index, id.number);
+        let key = format!(
+            "{DEAD_LETTER_PREFIX}{sink}/{:020}-{:010}",
+            id.index, id.number
+        );
         let letters = self.shard.dead_letters(sink).await?;
         if letters.iter().filter(|letter| letter.key != key).count() >= DEAD_LETTERS_MAX {
             let text = format!(
@@ -186,7 +189,7 @@ impl Sender {
             }
         }
         self.shard
-            .write(put(&key, &letter, letter.time_ms + DEAD_LETTER_LIFE_MS))
+            .write(put(&key, &letter, letter.time_ms + DEAD_LETTER_TTL_MS))
             .await?;
         self.endpoint.dead_letters.increment(1);
         tracing::warn!(sink, event = %id, "the receiver refuses an event; see `postroad sink dead-letters`");
@@ -203,10 +206,10 @@ impl Sender {
     }
 
     /// Shows the result of a call to the queue in `postroad sink list`.
-    fn report(&self, error: Option<&CallError>) {
+    fn record_problem(&self, error: Option<&CallError>) {
         let problem = error
             .map(|error| one_line(&error.to_string()))
-            .or_else(|| self.endpoint.problem());
+            .or_else(|| self.endpoint.config_problem());
         self.progress
             .send_modify(|cursor| cursor.problem = problem.unwrap_or_default());
     }

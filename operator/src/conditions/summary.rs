@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kstatus_waits_for_what_may_pass_and_fails_on_what_needs_a_person() {
+    fn only_reasons_needing_human_action_set_stalled() {
         for (reason, expected) in [
             (Reason::AsDeclared, ""),
             (Reason::Working, "Reconciling Progressing"),

@@ -3,21 +3,21 @@
 
 use std::collections::BTreeSet;
 
-use resource::encode::{self, AccountSecret, Named};
+use resource::encode::{self, AccountSecret, ResourceId};
 use resource::{
     AccountClaim, AccountRefusal, AccountState, Cluster, Document, Refusal, SenderDomains,
-    SubmissionAccount, judge_accounts,
+    SubmissionAccount, validate_accounts,
 };
 
-use super::compile::{Labels, admits, named, told};
-use super::secrets::Found;
+use super::compile::{Labels, admits, join_faults, named};
+use super::secrets::SecretValue;
 use crate::conditions::{Reason, is_true};
 
 /// An account, and what its Secret gave; `None`: it names none.
-pub type AccountLogin<'a> = (&'a SubmissionAccount, Option<Found<AccountSecret>>);
+pub type AccountLogin<'a> = (&'a SubmissionAccount, Option<SecretValue<AccountSecret>>);
 
 /// What is wrong, for people.
-pub type Trouble = (Reason, String);
+pub type Problem = (Reason, String);
 
 /// What becomes of an account.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,9 +25,9 @@ pub struct Verdict {
     /// What clients log in as.
     pub username: String,
     /// Why it does not count: edge nodes do not have it.
-    pub refusal: Option<Trouble>,
+    pub refusal: Option<Problem>,
     /// What does not work, or not as it is written, although it counts.
-    pub fault: Option<Trouble>,
+    pub fault: Option<Problem>,
     /// The key of its document. Nodes may have none while its Secret was never read.
     pub document: Option<String>,
 }
@@ -43,19 +43,19 @@ pub struct Accounts {
     pub verdicts: Vec<Verdict>,
 }
 
-/// Compiles all accounts of a cluster. `domains`: whose the domains are that count; `no_tokens`: why the tokens of ServiceAccounts cannot
+/// Compiles all accounts of a cluster. `domains`: whose the domains are that count; `issuer_error`: why the tokens of ServiceAccounts cannot
 /// be checked.
 pub fn compile(
     home: Cluster<'_>,
     labels: &Labels,
     domains: &SenderDomains,
     accounts: &[AccountLogin<'_>],
-    no_tokens: Option<&String>,
+    issuer_error: Option<&String>,
 ) -> Accounts {
     let none = AccountSecret::default();
     let secrets: Vec<&AccountSecret> = accounts
         .iter()
-        .map(|(_, found)| found.as_ref().and_then(Found::value).unwrap_or(&none))
+        .map(|(_, found)| found.as_ref().and_then(SecretValue::value).unwrap_or(&none))
         .collect();
     let usernames: Vec<String> = accounts
         .iter()
@@ -69,7 +69,7 @@ pub fn compile(
     let claims: Vec<AccountClaim<'_>> = admitted
         .map(|((account, _), username)| claim(account, username))
         .collect();
-    let mut judged = judge_accounts(domains, &claims).into_iter();
+    let mut judged = validate_accounts(domains, &claims).into_iter();
     let mut all = Accounts::default();
     for (((account, found), secret), username) in accounts.iter().zip(secrets).zip(usernames) {
         let refusals = match is_admitted(account) {
@@ -82,8 +82,8 @@ pub fn compile(
                 continue;
             }
         };
-        let mut verdict = all.one(account, found.as_ref(), secret, username, &refusals);
-        if let Some(text) = no_tokens.filter(|_| account.spec.service_account_name.is_some()) {
+        let mut verdict = all.compile_account(account, found.as_ref(), secret, username, &refusals);
+        if let Some(text) = issuer_error.filter(|_| account.spec.service_account_name.is_some()) {
             verdict.fault = Some((Reason::TokenIssuerUnknown, text.clone()));
         }
         all.verdicts.push(verdict);
@@ -92,10 +92,10 @@ pub fn compile(
 }
 
 impl Accounts {
-    fn one(
+    fn compile_account(
         &mut self,
         account: &SubmissionAccount,
-        found: Option<&Found<AccountSecret>>,
+        found: Option<&SecretValue<AccountSecret>>,
         secret: &AccountSecret,
         username: String,
         refusals: &[AccountRefusal],
@@ -103,22 +103,25 @@ impl Accounts {
         let of = name_of(account);
         let document = match encode::submission_account(of, &account.spec, secret) {
             Ok(document) => document,
-            Err(faults) => return Verdict::refused(username, (Reason::Invalid, told(&faults))),
+            Err(faults) => {
+                return Verdict::refused(username, (Reason::Invalid, join_faults(&faults)));
+            }
         };
-        let of_name = refusals.iter().find(|one| one.keeps_from_nodes());
+        let name_refusal = refusals.iter().find(|one| one.blocks_publishing());
         // One that may send from nowhere has nothing to log in for.
-        let of_senders = refusals.first();
-        let of_senders = of_senders.filter(|_| refusals.len() >= account.spec.senders.len());
-        if let Some(refusal) = of_name.or(of_senders) {
+        let sender_refusal = refusals.first();
+        let sender_refusal =
+            sender_refusal.filter(|_| refusals.len() >= account.spec.senders.len());
+        if let Some(refusal) = name_refusal.or(sender_refusal) {
             return Verdict::refused(username, trouble(refusal));
         }
-        let unread = found.and_then(Found::fault);
+        let unread = found.and_then(SecretValue::fault);
         let unread = unread.map(|text| (Reason::SecretUnreadable, text.to_owned()));
         let key = document.key.to_string();
         let is_active = account.spec.state == AccountState::Active;
         match found {
             // What nodes know of its passwords is not known here. Who is suspended is so all the same.
-            Some(Found::Unreadable(_, None)) if is_active => {
+            Some(SecretValue::Unreadable(_, None)) if is_active => {
                 self.kept.insert(key.clone());
             }
             _ => self.documents.push(document),
@@ -133,7 +136,7 @@ impl Accounts {
 }
 
 impl Verdict {
-    fn refused(username: String, refusal: Trouble) -> Verdict {
+    fn refused(username: String, refusal: Problem) -> Verdict {
         Verdict {
             username,
             refusal: Some(refusal),
@@ -143,7 +146,7 @@ impl Verdict {
     }
 }
 
-fn trouble(refusal: &AccountRefusal) -> Trouble {
+fn trouble(refusal: &AccountRefusal) -> Problem {
     let reason = match refusal {
         AccountRefusal::UsernameConflict { .. } => Reason::UsernameConflict,
         AccountRefusal::UsernameNotAllowed { .. } => Reason::UsernameNotAllowed,
@@ -156,13 +159,17 @@ fn trouble(refusal: &AccountRefusal) -> Trouble {
 /// What clients log in as. While a Secret that may name it was never read, it is what the status says.
 fn username(
     account: &SubmissionAccount,
-    found: Option<&Found<AccountSecret>>,
+    found: Option<&SecretValue<AccountSecret>>,
     secret: &AccountSecret,
 ) -> String {
     let status = account.status.as_ref();
     let known = status.and_then(|status| status.username.clone());
     match (found, known) {
-        (Some(Found::Unreadable(_, None)), Some(known)) if account.spec.username.is_none() => known,
+        (Some(SecretValue::Unreadable(_, None)), Some(known))
+            if account.spec.username.is_none() =>
+        {
+            known
+        }
         _ => encode::account_username(name_of(account), &account.spec, secret),
     }
 }
@@ -171,7 +178,7 @@ fn namespace(account: &SubmissionAccount) -> &str {
     account.metadata.namespace.as_deref().unwrap_or_default()
 }
 
-fn name_of(account: &SubmissionAccount) -> Named<'_> {
+fn name_of(account: &SubmissionAccount) -> ResourceId<'_> {
     let meta = &account.metadata;
     named(
         meta.namespace.as_deref(),

@@ -3,7 +3,7 @@
 use prost::Message;
 use resource::document::AccountBody;
 use resource::{RelayClusterSpec, RelayDomainSpec, SubmissionAccountStatus};
-use sasl::{SALT_OCTETS, Verifier};
+use sasl::{SALT_BYTES, Verifier};
 use serde_json::{Value, json};
 
 use super::*;
@@ -26,12 +26,12 @@ fn account(namespace: &str, name: &str, created: i64, more: Value) -> Submission
 fn secret(password: &str) -> AccountSecret {
     AccountSecret {
         username: None,
-        verifiers: vec![Verifier::of_password(password, [7; SALT_OCTETS])],
+        verifiers: vec![Verifier::from_password(password, [7; SALT_BYTES])],
     }
 }
 
 fn good(account: &SubmissionAccount) -> AccountLogin<'_> {
-    (account, Some(Found::Good(secret("one"))))
+    (account, Some(SecretValue::Good(secret("one"))))
 }
 
 /// Namespace `shop` sends from shop.test and all below it, `other` from other.test; `stranger` is not admitted.
@@ -119,7 +119,7 @@ fn an_account_sends_from_domains_of_its_own_namespace_only() {
 }
 
 #[test]
-fn of_two_accounts_with_one_username_the_older_counts() {
+fn older_account_wins_username_conflict() {
     let young = account("shop", "a", 20, json!({"username": "Web"}));
     let old = account(
         "other",
@@ -137,9 +137,9 @@ fn of_two_accounts_with_one_username_the_older_counts() {
 }
 
 #[test]
-fn while_a_secret_cannot_be_read_its_password_stays_and_when_it_is_deleted_nobody_logs_in() {
+fn unreadable_secret_keeps_password_and_deleted_one_revokes_it() {
     let own = account("shop", "own", 1, json!({}));
-    let unread = |former| Some(Found::Unreadable("has no `password`".into(), former));
+    let unread = |former| Some(SecretValue::Unreadable("has no `password`".into(), former));
     let all = compiled(&[(&own, unread(Some(secret("one"))))]);
     assert_eq!(body(&all), body(&compiled(&[good(&own)])));
     let fault = all.verdicts[0].fault.clone().expect("it is said");
@@ -153,28 +153,28 @@ fn while_a_secret_cannot_be_read_its_password_stays_and_when_it_is_deleted_nobod
     assert!(all.documents.is_empty());
     assert!(all.kept.contains("SubmissionAccount/shop/own"));
 
-    let gone = Some(Found::Gone("there is no Secret login".into()));
+    let gone = Some(SecretValue::Gone("there is no Secret login".into()));
     let all = compiled(&[(&own, gone)]);
     assert!(body(&all).verifiers.is_empty() && all.kept.is_empty());
     assert!(all.verdicts[0].fault.is_some());
 }
 
 #[test]
-fn who_is_suspended_is_so_although_the_secret_cannot_be_read() {
+fn suspension_applies_despite_unreadable_secret() {
     let own = account("shop", "own", 1, json!({"state": "Suspended"}));
-    let all = compiled(&[(&own, Some(Found::Unreadable("no".into(), None)))]);
+    let all = compiled(&[(&own, Some(SecretValue::Unreadable("no".into(), None)))]);
     assert!(body(&all).suspended && all.kept.is_empty());
 }
 
 #[test]
-fn a_name_that_only_the_secret_says_is_kept_while_that_cannot_be_read() {
+fn username_from_secret_is_kept_while_unreadable() {
     let mut own = account("shop", "own", 1, json!({}));
     own.status = Some(SubmissionAccountStatus {
         username: Some("web".into()),
         ..SubmissionAccountStatus::default()
     });
     let young = account("shop", "young", 2, json!({"username": "web"}));
-    let unread = Some(Found::Unreadable("no".into(), None));
+    let unread = Some(SecretValue::Unreadable("no".into(), None));
     let all = compiled(&[(&own, unread), good(&young)]);
     assert_eq!(refusals(&all), [None, Some(Reason::UsernameConflict)]);
 }

@@ -9,16 +9,16 @@ use resource::{
 };
 
 use super::compile::{Compiled, named};
-use super::logins::{Naming, READ_AT_ONCE, SecretName};
-use super::secrets::{Found, Results, Wanted, made};
+use super::logins::{MAX_CONCURRENT_READS, SecretName, SecretReferences};
+use super::secrets::{SecretCache, SecretRequest, SecretValue, made};
 use crate::context::Context;
 
 /// What each Secret gave.
-pub type CaBundles = BTreeMap<SecretName, Found<CaBundle>>;
+pub type CaBundles = BTreeMap<SecretName, SecretValue<CaBundle>>;
 
 /// The bundles, kept until their Secrets change.
 #[derive(Default)]
-struct Cache(Results<CaBundle>);
+struct BundleCache(SecretCache<CaBundle>);
 
 /// The Secrets that a domain names.
 pub fn of_domain(domain: &RelayDomain) -> Vec<SecretName> {
@@ -35,7 +35,7 @@ pub fn of_pool(pool: &DeliveryPool) -> Vec<SecretName> {
 }
 
 /// Reads the Secrets of pools and accepted domains.
-pub async fn read(context: &Context, cluster: &str, naming: &Naming<'_>) -> CaBundles {
+pub async fn read(context: &Context, cluster: &str, naming: &SecretReferences<'_>) -> CaBundles {
     let mut names = BTreeSet::new();
     names.extend(
         naming
@@ -44,16 +44,16 @@ pub async fn read(context: &Context, cluster: &str, naming: &Naming<'_>) -> CaBu
             .flat_map(|domain| of_domain(domain)),
     );
     names.extend(naming.pools.iter().flat_map(|pool| of_pool(pool)));
-    let cache = context.cache::<Cache>();
+    let cache = context.cache::<BundleCache>();
     let mut before = cache.0.take(cluster);
     let reads = names.into_iter().map(|name: SecretName| {
         let place = format!("{}/{}", name.0, name.1);
         let former = before.remove(&place);
         async move {
-            let wanted = Wanted {
+            let wanted = SecretRequest {
                 namespace: &name.0,
                 secret: &name.1,
-                of: String::new(),
+                inputs: String::new(),
             };
             let make = |secret: &Secret| {
                 let file = secret.data.as_ref().and_then(|data| data.get(CA_FILE));
@@ -64,13 +64,16 @@ pub async fn read(context: &Context, cluster: &str, naming: &Naming<'_>) -> CaBu
         }
     });
     let reads: Vec<_> = reads.collect();
-    let read: Vec<_> = stream::iter(reads).buffered(READ_AT_ONCE).collect().await;
+    let read: Vec<_> = stream::iter(reads)
+        .buffered(MAX_CONCURRENT_READS)
+        .collect()
+        .await;
     let (mut bundles, mut known) = (CaBundles::new(), HashMap::new());
     for (name, place, made) in read {
         bundles.insert(name, made.found.clone());
         known.insert(place, made);
     }
-    cache.0.keep(cluster, known);
+    cache.0.store(cluster, known);
     bundles
 }
 
@@ -86,7 +89,7 @@ pub fn add(bundles: &CaBundles, pools: &[&DeliveryPool], compiled: &mut Compiled
             compiled
                 .documents
                 .push(encode::ca_bundle(of, bundle, of_pool));
-        } else if matches!(found, Found::Unreadable(..)) {
+        } else if matches!(found, SecretValue::Unreadable(..)) {
             let key = DocumentKey::new(DocumentKind::CaBundle, namespace, secret);
             compiled.kept.insert(key.to_string());
         }

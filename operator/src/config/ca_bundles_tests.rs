@@ -10,7 +10,7 @@ use resource::{Catalog, Documents, RelayCluster, RelayClusterSpec};
 use serde_json::json;
 
 use super::*;
-use crate::config::compile::{self, Accepted, Labels};
+use crate::config::compile::{self, AcceptedDomains, Labels};
 use crate::config::logins::tests::context;
 
 /// In the namespace `large` every Secret is too large, and `absent` has none.
@@ -39,7 +39,7 @@ fn api_server() -> Client {
 }
 
 #[tokio::test]
-async fn a_bundle_serves_its_own_namespace_and_a_bad_one_holds_up_no_other() {
+async fn bundles_are_namespaced_and_bad_ones_block_no_others() {
     let namespaces = ["absent", "large", "shop"];
     let domains = namespaces.map(|namespace| {
         let target = json!({"host": "a.test", "tls": "Required", "caSecretName": "ca"});
@@ -49,13 +49,13 @@ async fn a_bundle_serves_its_own_namespace_and_a_bad_one_holds_up_no_other() {
         domain
     });
     let keys = namespaces.into_iter().map(|namespace| (namespace, "d"));
-    let accepted: Accepted<'_> = keys.zip(&domains).collect();
+    let accepted: AcceptedDomains<'_> = keys.zip(&domains).collect();
     let spec = serde_json::from_value(json!({"egress": {"caSecretName": "ca"}}));
     let mut pool = DeliveryPool::new("out", spec.expect("a pool"));
     pool.metadata.namespace = Some("mail".into());
     let cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
     let (labels, pools) = (Labels::new(), [&pool]);
-    let naming = Naming {
+    let naming = SecretReferences {
         home: compile::home(&cluster),
         labels: &labels,
         accounts: &[],
@@ -63,7 +63,7 @@ async fn a_bundle_serves_its_own_namespace_and_a_bad_one_holds_up_no_other() {
         pools: &pools,
     };
     let bundles = read(&context(api_server()), "mail/postroad", &naming).await;
-    let faults: Vec<&str> = bundles.values().filter_map(Found::fault).collect();
+    let faults: Vec<&str> = bundles.values().filter_map(SecretValue::fault).collect();
     assert_eq!(faults.len(), 2, "{faults:?}");
     assert!(faults[0].contains("there is no Secret ca"), "{faults:?}");
     assert!(faults[1].contains("more than 32 KiB"), "{faults:?}");
@@ -74,7 +74,7 @@ async fn a_bundle_serves_its_own_namespace_and_a_bad_one_holds_up_no_other() {
         verdicts: Vec::new(),
         keys: Vec::new(),
         accounts: Vec::new(),
-        lacks_seal: false,
+        lacks_sealing_key: false,
     };
     add(&bundles, &pools, &mut compiled);
     assert_eq!(Vec::from_iter(&compiled.kept), ["CaBundle/large/ca"]);
@@ -83,7 +83,7 @@ async fn a_bundle_serves_its_own_namespace_and_a_bad_one_holds_up_no_other() {
         .documents
         .into_iter()
         .map(|one| (one.key, one.body));
-    assert!(node.take(sent, []).is_empty());
+    assert!(node.apply_changes(sent, []).is_empty());
     let catalog = node.catalog(&Catalog::default());
     let arrived = ["absent/ca", "large/ca", "mail/ca", "shop/ca"]
         .map(|name| catalog.ca_bundle(name).is_some());

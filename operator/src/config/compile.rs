@@ -3,17 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use resource::encode::{self, Habitat, KeyUse, Named};
+use resource::encode::{self, DkimKeyInfo, ResourceId, ResourceSource};
 use resource::seal::Sealed;
 use resource::{
-    Claim, Cluster, DeliveryPool, DkimKey, DkimMode, Document, DocumentKey, DocumentKind, KeyPhase,
-    OutboundSpec, Refusal, RelayCluster, RelayDomain, SenderDomains, judge,
+    Cluster, DeliveryPool, DkimKey, DkimMode, Document, DocumentKey, DocumentKind, DomainClaim,
+    KeyPhase, OutboundSpec, Refusal, RelayCluster, RelayDomain, SenderDomains,
+    resolve_domain_claims,
 };
 
 use super::accounts::{self, AccountLogin, Verdict};
 use super::issuer::Issuer;
 use super::logins::{self, Credentials, SecretName};
-use super::secrets::Found;
+use super::secrets::SecretValue;
 use crate::conditions::is_true;
 
 /// Labels of namespaces, by name.
@@ -21,7 +22,7 @@ pub type Labels = BTreeMap<String, BTreeMap<String, String>>;
 
 /// All that is declared of a cluster.
 #[derive(Clone, Copy)]
-pub struct Declared<'a> {
+pub struct CompileInput<'a> {
     /// The cluster itself.
     pub cluster: &'a RelayCluster,
     /// Domains that name it.
@@ -39,9 +40,9 @@ pub struct Declared<'a> {
     /// What the smart hosts of pools and domains are logged in to with.
     pub credentials: &'a Credentials,
     /// Who issues the tokens of ServiceAccounts, while accounts name some.
-    pub issuer: Option<&'a Found<Issuer>>,
+    pub issuer: Option<&'a SecretValue<Issuer>>,
     /// There is a key to seal with.
-    pub has_seal: bool,
+    pub has_sealing_key: bool,
 }
 
 /// What nodes get, and what becomes of each domain.
@@ -57,7 +58,7 @@ pub struct Compiled {
     /// What becomes of each account, in their order.
     pub accounts: Vec<Verdict>,
     /// Something could not be sealed, because there is no key for it.
-    pub lacks_seal: bool,
+    pub lacks_sealing_key: bool,
 }
 
 /// A signing key, and what it is sent as.
@@ -65,21 +66,21 @@ pub struct SealedKey<'a> {
     /// Its object.
     pub object: &'a DkimKey,
     /// Its private half.
-    pub sealed: Sealing,
+    pub sealed: SealOutcome,
 }
 
 /// A private key on its way.
-pub enum Sealing {
+pub enum SealOutcome {
     /// It is ready to go.
     Sealed(Sealed),
     /// There is nothing to seal with now: nodes keep what they have, or all mail would go unsigned.
-    NotNow,
+    KeepExisting,
     /// Its Secret does not hold it, or nobody is to have it.
     Nothing,
 }
 
 /// The key's phase is one in which delivery nodes have it.
-pub fn is_sent(key: &DkimKey) -> bool {
+pub fn is_distributed(key: &DkimKey) -> bool {
     let phase = key.status.as_ref().and_then(|status| status.phase);
     let used = matches!(phase, Some(KeyPhase::Published | KeyPhase::Active));
     used && key.spec.revoked != Some(true) && key.metadata.deletion_timestamp.is_none()
@@ -106,31 +107,31 @@ pub fn judge_domains(
     labels: &Labels,
 ) -> Vec<Result<Document, Refusal>> {
     let none = BTreeMap::new();
-    let claims: Vec<Claim<'_>> = domains
+    let claims: Vec<DomainClaim<'_>> = domains
         .iter()
         .map(|domain| claim(domain, labels, &none))
         .collect();
     let document = |domain: &RelayDomain| {
-        encode::relay_domain(name_of(domain), &domain.spec, Habitat::Kubernetes).map_err(|faults| {
-            Refusal::Invalid {
-                text: told(&faults),
-            }
-        })
+        encode::relay_domain(name_of(domain), &domain.spec, ResourceSource::Kubernetes).map_err(
+            |faults| Refusal::Invalid {
+                text: join_faults(&faults),
+            },
+        )
     };
-    let judged = domains.iter().zip(judge(home, &claims));
+    let judged = domains.iter().zip(resolve_domain_claims(home, &claims));
     judged
         .map(|(domain, verdict)| verdict.and_then(|()| document(domain)))
         .collect()
 }
 
 /// Domains that count, by namespace and name.
-pub type Accepted<'a> = BTreeMap<(&'a str, &'a str), &'a RelayDomain>;
+pub type AcceptedDomains<'a> = BTreeMap<(&'a str, &'a str), &'a RelayDomain>;
 
 /// Those of the domains that count; `judged`: what becomes of each, in their order.
 pub fn accepted<'a>(
     domains: &[&'a RelayDomain],
     judged: &[Result<Document, Refusal>],
-) -> Accepted<'a> {
+) -> AcceptedDomains<'a> {
     let judged = domains.iter().zip(judged);
     let counts = judged.filter(|(_, verdict)| verdict.is_ok());
     counts
@@ -145,8 +146,8 @@ pub fn accepted<'a>(
 ///
 /// # Errors
 /// What is wrong with the RelayCluster itself; then nothing is sent.
-pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
-    let Declared {
+pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
+    let CompileInput {
         cluster,
         domains,
         labels,
@@ -158,7 +159,8 @@ pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
         cluster.metadata.name.as_deref(),
         cluster.metadata.generation,
     );
-    let document = encode::relay_cluster(own, &cluster.spec).map_err(|faults| told(&faults))?;
+    let document =
+        encode::relay_cluster(own, &cluster.spec).map_err(|faults| join_faults(&faults))?;
     let mut documents = vec![document];
     let mut verdicts = Vec::new();
     // A name that is held without being relayed for matters only to them.
@@ -167,10 +169,11 @@ pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
         .any(|domain| domain.spec.domain.starts_with('*'));
     for (domain, verdict) in domains.iter().zip(declared.judged) {
         if let Err(refusal) = verdict
-            && refusal.holds_name()
+            && refusal.reserves_domain()
         {
-            let held = encode::held_domain(name_of(domain), &domain.spec).filter(|_| wildcards);
-            documents.extend(held.map(beside));
+            let held =
+                encode::placeholder_domain(name_of(domain), &domain.spec).filter(|_| wildcards);
+            documents.extend(held.map(into_reservation));
         }
         verdicts.push(verdict.clone().map(|document| {
             let key = document.key.to_string();
@@ -181,7 +184,7 @@ pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
     let accepted = accepted(domains, declared.judged);
     let mut kept = BTreeSet::new();
     let used = keys.iter().map(|key| {
-        let outbound = signs(key.object, &accepted)?;
+        let outbound = signing_outbound(key.object, &accepted)?;
         let of = named(
             key.object.metadata.namespace.as_deref(),
             key.object.metadata.name.as_deref(),
@@ -189,13 +192,13 @@ pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
         );
         let name = DocumentKey::new(DocumentKind::DkimKey, of.namespace, of.name).to_string();
         match &key.sealed {
-            Sealing::Sealed(sealed) => {
+            SealOutcome::Sealed(sealed) => {
                 documents.push(signing_key(of, key.object, outbound, sealed.clone()));
             }
-            Sealing::NotNow => {
+            SealOutcome::KeepExisting => {
                 kept.insert(name.clone());
             }
-            Sealing::Nothing => return None,
+            SealOutcome::Nothing => return None,
         }
         Some(name)
     });
@@ -220,7 +223,7 @@ pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
     let named = named.any(|(account, _)| account.spec.secret_name.is_some());
     let needs_seal = !kept.is_empty() || !needed.is_empty() || named;
     for name in needed {
-        credential(
+        add_credential(
             &name,
             declared.credentials.get(&name),
             &mut documents,
@@ -234,7 +237,7 @@ pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
         verdicts,
         keys: used,
         accounts: accounts.verdicts,
-        lacks_seal: needs_seal && !declared.has_seal,
+        lacks_sealing_key: needs_seal && !declared.has_sealing_key,
     })
 }
 
@@ -242,15 +245,15 @@ pub fn compile(declared: Declared<'_>) -> Result<Compiled, String> {
 ///
 /// # Errors
 /// Why it is not known, for people; then nodes keep what they have.
-fn token_issuer(of: Named<'_>, found: &Found<Issuer>) -> Result<Document, String> {
+fn token_issuer(of: ResourceId<'_>, found: &SecretValue<Issuer>) -> Result<Document, String> {
     let unread = || found.fault().unwrap_or_default().to_owned();
     let issuer = found.value().ok_or_else(unread)?;
     let document = encode::token_issuer(of, &issuer.name, &issuer.jwks);
-    document.map_err(|faults| told(&faults))
+    document.map_err(|faults| join_faults(&faults))
 }
 
 /// The Secrets that smart hosts of accepted domains and of pools are logged in to with.
-fn secrets_of(domains: &Accepted<'_>, pools: &[&DeliveryPool]) -> BTreeSet<SecretName> {
+fn secrets_of(domains: &AcceptedDomains<'_>, pools: &[&DeliveryPool]) -> BTreeSet<SecretName> {
     let of_domains = domains.values();
     let of_domains = of_domains.flat_map(|domain| logins::of_domain(domain));
     let of_pools = pools.iter().flat_map(|pool| logins::of_pool(pool));
@@ -260,19 +263,19 @@ fn secrets_of(domains: &Accepted<'_>, pools: &[&DeliveryPool]) -> BTreeSet<Secre
 }
 
 /// What delivery nodes get of a smart host's Secret.
-fn credential(
+fn add_credential(
     (namespace, secret): &SecretName,
-    found: Option<&Found<Sealed>>,
+    found: Option<&SecretValue<Sealed>>,
     documents: &mut Vec<Document>,
     kept: &mut BTreeSet<String>,
 ) {
     match found {
-        Some(Found::Gone(_)) => {}
-        Some(Found::Good(sealed) | Found::Unreadable(_, Some(sealed))) => {
+        Some(SecretValue::Gone(_)) => {}
+        Some(SecretValue::Good(sealed) | SecretValue::Unreadable(_, Some(sealed))) => {
             let of = named(Some(namespace), Some(secret), None);
             documents.push(encode::credential(of, sealed.clone()));
         }
-        Some(Found::Unreadable(_, None)) | None => {
+        Some(SecretValue::Unreadable(_, None)) | None => {
             let key = DocumentKey::new(DocumentKind::Credential, namespace, secret);
             kept.insert(key.to_string());
         }
@@ -280,17 +283,17 @@ fn credential(
 }
 
 /// At the end of the name of a document that only holds a domain's name. No resource's name has such a sign.
-const HOLDS: &str = "~held";
+const RESERVATION_SUFFIX: &str = "~held";
 
 /// A document that holds a name lies beside the domain's own: that one is declared no more, and is retired while mail waits for it.
-fn beside(mut held: Document) -> Document {
-    held.key.name += HOLDS;
+fn into_reservation(mut held: Document) -> Document {
+    held.key.name += RESERVATION_SUFFIX;
     held
 }
 
 /// The document of this key only holds a name, and no mail needs it.
-pub fn only_holds(key: &DocumentKey) -> bool {
-    key.name.ends_with(HOLDS)
+pub fn is_reservation(key: &DocumentKey) -> bool {
+    key.name.ends_with(RESERVATION_SUFFIX)
 }
 
 /// Names a resource of the API server.
@@ -298,8 +301,8 @@ pub fn named<'a>(
     namespace: Option<&'a str>,
     name: Option<&'a str>,
     generation: Option<i64>,
-) -> Named<'a> {
-    Named {
+) -> ResourceId<'a> {
+    ResourceId {
         namespace: namespace.unwrap_or_default(),
         name: name.unwrap_or_default(),
         generation: generation
@@ -309,12 +312,12 @@ pub fn named<'a>(
 }
 
 /// Faults as one text.
-pub fn told(faults: &[encode::Fault]) -> String {
+pub fn join_faults(faults: &[encode::FieldError]) -> String {
     let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
     texts.join("; ")
 }
 
-fn name_of(domain: &RelayDomain) -> Named<'_> {
+fn name_of(domain: &RelayDomain) -> ResourceId<'_> {
     let meta = &domain.metadata;
     named(
         meta.namespace.as_deref(),
@@ -327,11 +330,11 @@ fn claim<'a>(
     domain: &'a RelayDomain,
     labels: &'a Labels,
     none: &'a BTreeMap<String, String>,
-) -> Claim<'a> {
+) -> DomainClaim<'a> {
     let namespace = domain.metadata.namespace.as_deref().unwrap_or_default();
     let created = domain.metadata.creation_timestamp.as_ref();
     let seen = domain.status.as_ref();
-    Claim {
+    DomainClaim {
         namespace,
         name: domain.metadata.name.as_deref().unwrap_or_default(),
         created: created.map_or(0, |time| time.0.as_second()),
@@ -344,8 +347,11 @@ fn claim<'a>(
 
 /// What an accepted domain says of its mail, if this is a key of it that nodes are to have: the domain signs, and the key is in a phase
 /// for that.
-pub fn signs<'a>(object: &DkimKey, accepted: &Accepted<'a>) -> Option<&'a OutboundSpec> {
-    if !is_sent(object) {
+pub fn signing_outbound<'a>(
+    object: &DkimKey,
+    accepted: &AcceptedDomains<'a>,
+) -> Option<&'a OutboundSpec> {
+    if !is_distributed(object) {
         return None;
     }
     let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
@@ -359,13 +365,13 @@ pub fn signs<'a>(object: &DkimKey, accepted: &Accepted<'a>) -> Option<&'a Outbou
 
 /// The document of a key that nodes are to have: in use only as its phase says.
 fn signing_key(
-    of: Named<'_>,
+    of: ResourceId<'_>,
     object: &DkimKey,
     outbound: &OutboundSpec,
     sealed: Sealed,
 ) -> Document {
     let phase = object.status.as_ref().and_then(|status| status.phase);
-    let used = KeyUse {
+    let used = DkimKeyInfo {
         domain: &object.spec.domain,
         selector: &object.spec.selector,
         algorithm: object.spec.algorithm,

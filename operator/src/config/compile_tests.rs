@@ -38,8 +38,8 @@ fn key(domain: &RelayDomain, selector: &str, phase: KeyPhase) -> DkimKey {
     key
 }
 
-fn sealed() -> Sealing {
-    Sealing::Sealed(Sealed {
+fn sealed() -> SealOutcome {
+    SealOutcome::Sealed(Sealed {
         key_id: "1".into(),
         nonce: vec![0; 12].into(),
         sealed: vec![1; 48].into(),
@@ -50,7 +50,11 @@ fn compiled(domains: &[&RelayDomain], keys: &[DkimKey]) -> Compiled {
     compiled_as(domains, keys, sealed)
 }
 
-fn compiled_as(domains: &[&RelayDomain], keys: &[DkimKey], sealed: fn() -> Sealing) -> Compiled {
+fn compiled_as(
+    domains: &[&RelayDomain],
+    keys: &[DkimKey],
+    sealed: fn() -> SealOutcome,
+) -> Compiled {
     let keys: Vec<SealedKey<'_>> = keys
         .iter()
         .map(|object| SealedKey {
@@ -59,7 +63,7 @@ fn compiled_as(domains: &[&RelayDomain], keys: &[DkimKey], sealed: fn() -> Seali
         })
         .collect();
     let cluster = cluster();
-    let declared = Declared {
+    let declared = CompileInput {
         cluster: &cluster,
         domains,
         judged: &judge_domains(home(&cluster), domains, &Labels::new()),
@@ -69,7 +73,7 @@ fn compiled_as(domains: &[&RelayDomain], keys: &[DkimKey], sealed: fn() -> Seali
         pools: &[],
         credentials: &Credentials::new(),
         issuer: None,
-        has_seal: true,
+        has_sealing_key: true,
     };
     compile(declared).expect("a good cluster")
 }
@@ -83,7 +87,7 @@ fn names(compiled: &Compiled) -> Vec<String> {
 }
 
 #[test]
-fn of_a_claim_that_does_not_count_nothing_is_sent_and_neither_are_its_keys() {
+fn rejected_domain_and_its_keys_are_not_sent() {
     let first = domain(
         "a",
         "first",
@@ -128,7 +132,7 @@ fn of_a_claim_that_does_not_count_nothing_is_sent_and_neither_are_its_keys() {
 }
 
 #[test]
-fn a_key_is_sent_ahead_when_published_and_signs_when_active_and_is_wiped_after() {
+fn key_distribution_follows_its_phase() {
     use resource::document::KeyBody;
     let owner = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
     for (phase, expected) in [
@@ -173,7 +177,7 @@ fn a_key_is_sent_ahead_when_published_and_signs_when_active_and_is_wiped_after()
 
 /// Its Secret was deleted, and with the next look every key of every domain was.
 #[test]
-fn without_a_sealing_key_nodes_keep_the_keys_that_they_have_and_lose_those_that_are_over() {
+fn without_sealing_key_nodes_keep_only_live_keys() {
     let owner = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
     let mut revoked = key(&owner, "r", KeyPhase::Active);
     revoked.spec.revoked = Some(true);
@@ -182,7 +186,7 @@ fn without_a_sealing_key_nodes_keep_the_keys_that_they_have_and_lose_those_that_
         key(&owner, "t", KeyPhase::Retiring),
         revoked,
     ];
-    let made = compiled_as(&[&owner], &keys, || Sealing::NotNow);
+    let made = compiled_as(&[&owner], &keys, || SealOutcome::KeepExisting);
     assert_eq!(
         names(&made),
         ["RelayCluster/mail/postroad", "RelayDomain/a/own"]
@@ -190,7 +194,7 @@ fn without_a_sealing_key_nodes_keep_the_keys_that_they_have_and_lose_those_that_
     let kept: Vec<&str> = made.kept.iter().map(String::as_str).collect();
     assert_eq!(kept, ["DkimKey/a/s"]);
     assert_eq!(made.keys, [Some("DkimKey/a/s".into()), None, None]);
-    let unreadable = compiled_as(&[&owner], &keys, || Sealing::Nothing);
+    let unreadable = compiled_as(&[&owner], &keys, || SealOutcome::Nothing);
     assert!(
         unreadable.kept.is_empty(),
         "no other key signs in its place"
@@ -211,7 +215,7 @@ fn a_key_of_another_tenant_that_names_the_domain_is_not_sent() {
 
 /// Else `*` would send as a domain whose own namespace has only a network to mend.
 #[test]
-fn a_domain_with_a_mistake_is_kept_from_a_wildcard_of_another_namespace() {
+fn rejected_domain_is_reserved_against_wildcards() {
     use resource::document::DomainBody;
     let all = domain(
         "mail",
@@ -226,7 +230,7 @@ fn a_domain_with_a_mistake_is_kept_from_a_wildcard_of_another_namespace() {
         json!({"domain": "wide.test", "outbound": {"networks": ["192.0.2.0/24"]}}),
     );
     let made = compiled(&[&all, &wide], &[]);
-    let held = made.documents.iter().find(|one| only_holds(&one.key));
+    let held = made.documents.iter().find(|one| is_reservation(&one.key));
     let body: DomainBody =
         prost::Message::decode(held.expect("it is sent").body.clone()).expect("its own");
     assert_eq!(
@@ -239,8 +243,7 @@ fn a_domain_with_a_mistake_is_kept_from_a_wildcard_of_another_namespace() {
 
 /// The document that held its name took the place of the one by which its mail went.
 #[test]
-fn mail_that_waits_for_a_domain_with_a_mistake_keeps_its_route_and_its_signature_beside_a_wildcard()
-{
+fn queued_mail_of_rejected_domain_keeps_route_and_signature() {
     use resource::{Catalog, Documents, Route, retire};
     let all = domain(
         "mail",
@@ -265,11 +268,11 @@ fn mail_that_waits_for_a_domain_with_a_mistake_keeps_its_route_and_its_signature
     let retired = retire(live.key.clone(), 2, &live.body, 7).expect("it is read");
     let mut documents = Documents::default();
     let sent = bad.documents.iter().chain([&retired.document]);
-    let rejected = documents.take(sent.map(|one| (one.key.clone(), one.body.clone())), []);
+    let rejected = documents.apply_changes(sent.map(|one| (one.key.clone(), one.body.clone())), []);
     assert!(rejected.is_empty(), "{rejected:?}");
     let catalog = documents.catalog(&Catalog::default());
     assert!(matches!(
-        catalog.route_of("shop.test", 1),
+        catalog.route_at("shop.test", 1),
         Route::Targets(_)
     ));
     assert!(catalog.dkim().iter().any(|one| &*one.domain == "shop.test"));
@@ -277,7 +280,7 @@ fn mail_that_waits_for_a_domain_with_a_mistake_keeps_its_route_and_its_signature
 }
 
 #[test]
-fn delivery_nodes_get_the_logins_of_smart_hosts_that_count_and_keep_those_that_cannot_be_read() {
+fn accepted_credentials_are_sent_and_unreadable_ones_kept() {
     let host = |secret: &str| json!([{"host": "smtp.test", "auth": {"secretName": secret}}]);
     let of = |namespace: &str, name: &str, networks: serde_json::Value| {
         let outbound = json!({"smartHosts": host(name), "networks": networks});
@@ -289,18 +292,18 @@ fn delivery_nodes_get_the_logins_of_smart_hosts_that_count_and_keep_those_that_c
     let spec = json!({"egress": {"smartHosts": host("pool")}});
     let mut pool = DeliveryPool::new("out", serde_json::from_value(spec).expect("good"));
     pool.metadata.namespace = Some("mail".into());
-    let Sealing::Sealed(sealed) = sealed() else {
+    let SealOutcome::Sealed(sealed) = sealed() else {
         unreachable!("it is sealed");
     };
-    let found = |found: Found<Sealed>, has_seal: bool| {
+    let found = |found: SecretValue<Sealed>, has_seal: bool| {
         let name = |namespace: &str, secret: &str| (namespace.to_owned(), secret.to_owned());
         let credentials = Credentials::from([
-            (name("a", "good"), Found::Good(sealed.clone())),
-            (name("a", "refused"), Found::Good(sealed.clone())),
+            (name("a", "good"), SecretValue::Good(sealed.clone())),
+            (name("a", "refused"), SecretValue::Good(sealed.clone())),
             (name("mail", "pool"), found),
         ]);
         let cluster = cluster();
-        let declared = Declared {
+        let declared = CompileInput {
             cluster: &cluster,
             domains: &[&good, &refused],
             judged: &judge_domains(home(&cluster), &[&good, &refused], &Labels::new()),
@@ -310,13 +313,13 @@ fn delivery_nodes_get_the_logins_of_smart_hosts_that_count_and_keep_those_that_c
             pools: &[&pool],
             credentials: &credentials,
             issuer: None,
-            has_seal,
+            has_sealing_key: has_seal,
         };
         let compiled = compile(declared).expect("a good cluster");
         let sent = names(&compiled).into_iter();
         let sent: Vec<String> = sent.filter(|key| key.starts_with("Credential")).collect();
         let kept: Vec<String> = compiled.kept.iter().cloned().collect();
-        (sent, kept, compiled.lacks_seal)
+        (sent, kept, compiled.lacks_sealing_key)
     };
     let (own, of_pool) = (
         "Credential/a/good".to_owned(),
@@ -324,10 +327,10 @@ fn delivery_nodes_get_the_logins_of_smart_hosts_that_count_and_keep_those_that_c
     );
     let both = vec![own.clone(), of_pool.clone()];
     assert_eq!(
-        found(Found::Good(sealed.clone()), true),
+        found(SecretValue::Good(sealed.clone()), true),
         (both, vec![], false)
     );
-    let unread = Found::Unreadable("no".into(), None);
+    let unread = SecretValue::Unreadable("no".into(), None);
     assert_eq!(
         found(unread.clone(), true),
         (vec![own.clone()], vec![of_pool.clone()], false)
@@ -337,21 +340,20 @@ fn delivery_nodes_get_the_logins_of_smart_hosts_that_count_and_keep_those_that_c
         (vec![own.clone()], vec![of_pool], true)
     );
     assert_eq!(
-        found(Found::Gone("no".into()), true),
+        found(SecretValue::Gone("no".into()), true),
         (vec![own], vec![], false)
     );
 }
 
 #[test]
-fn edges_get_the_issuer_of_tokens_while_accounts_log_in_with_them_and_keep_it_while_it_is_unknown()
-{
+fn token_issuer_is_sent_and_kept_while_unreadable() {
     let spec = json!({"serviceAccountName": "web", "senders": ["own.test"]});
     let mut account = SubmissionAccount::new("web", serde_json::from_value(spec).expect("good"));
     account.metadata.namespace = Some("a".into());
     let own = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
-    let made = |issuer: Option<&Found<Issuer>>| {
+    let made = |issuer: Option<&SecretValue<Issuer>>| {
         let cluster = cluster();
-        let declared = Declared {
+        let declared = CompileInput {
             cluster: &cluster,
             domains: &[&own],
             judged: &judge_domains(home(&cluster), &[&own], &Labels::new()),
@@ -361,7 +363,7 @@ fn edges_get_the_issuer_of_tokens_while_accounts_log_in_with_them_and_keep_it_wh
             pools: &[],
             credentials: &Credentials::new(),
             issuer,
-            has_seal: true,
+            has_sealing_key: true,
         };
         compile(declared).expect("a good cluster")
     };
@@ -371,12 +373,12 @@ fn edges_get_the_issuer_of_tokens_while_accounts_log_in_with_them_and_keep_it_wh
         name: "https://kubernetes.default.svc".into(),
         jwks: jwks.to_string(),
     };
-    let good = made(Some(&Found::Good(issuer)));
+    let good = made(Some(&SecretValue::Good(issuer)));
     assert!(names(&good).contains(&key) && good.kept.is_empty());
     assert_eq!(good.accounts[0].fault, None);
-    let unknown = made(Some(&Found::Unreadable("no answer".into(), None)));
+    let unknown = made(Some(&SecretValue::Unreadable("no answer".into(), None)));
     assert!(!names(&unknown).contains(&key) && unknown.kept.contains(&key));
     let fault = unknown.accounts[0].fault.as_ref().expect("it is said");
     assert_eq!(fault.1, "no answer");
-    assert!(!unknown.lacks_seal);
+    assert!(!unknown.lacks_sealing_key);
 }

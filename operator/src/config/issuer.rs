@@ -9,7 +9,7 @@ use kube::Client;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::secrets::Found;
+use super::secrets::SecretValue;
 use crate::context::Context;
 
 /// Where an API server publishes what its tokens are checked by. Every ServiceAccount may read both, unless somebody took the ClusterRole
@@ -17,7 +17,7 @@ use crate::context::Context;
 const DISCOVERY: &str = "/.well-known/openid-configuration";
 const KEYS: &str = "/openid/v1/jwks";
 /// What was read counts for so long. New keys are published before anything is signed with them.
-const LASTS: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// As the API server publishes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,14 +29,14 @@ pub struct Issuer {
 }
 
 /// An API server that did not say it is not asked again for so long.
-const PAUSE: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The issuer as it was read last.
 #[derive(Debug, Default)]
-pub struct LastIssuer(Mutex<Last>);
+pub struct LastIssuer(Mutex<CachedIssuer>);
 
 #[derive(Clone, Debug, Default)]
-struct Last {
+struct CachedIssuer {
     issuer: Option<(Instant, Issuer)>,
     /// Why it could not be read since.
     failed: Option<(Instant, String)>,
@@ -48,17 +48,20 @@ struct Discovery {
 }
 
 /// The issuer of this Kubernetes.
-pub async fn issuer(context: &Context) -> Found<Issuer> {
+pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
     let cache = context.cache::<LastIssuer>();
     let last = &cache.0;
     let former = last.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let fresh = former.issuer.as_ref();
-    if let Some((_, issuer)) = fresh.filter(|(read, _)| read.elapsed() < LASTS) {
-        return Found::Good(issuer.clone());
+    if let Some((_, issuer)) = fresh.filter(|(read, _)| read.elapsed() < CACHE_TTL) {
+        return SecretValue::Good(issuer.clone());
     }
     let known = former.issuer.map(|(_, issuer)| issuer);
-    if let Some((_, text)) = former.failed.filter(|(asked, _)| asked.elapsed() < PAUSE) {
-        return Found::Unreadable(text, known);
+    if let Some((_, text)) = former
+        .failed
+        .filter(|(failed_at, _)| failed_at.elapsed() < RETRY_BACKOFF)
+    {
+        return SecretValue::Unreadable(text, known);
     }
     let read = read(&context.client).await;
     let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,12 +69,12 @@ pub async fn issuer(context: &Context) -> Found<Issuer> {
         Ok(issuer) => {
             last.issuer = Some((Instant::now(), issuer.clone()));
             last.failed = None;
-            Found::Good(issuer)
+            SecretValue::Good(issuer)
         }
         Err(error) => {
             let text = format!("the API server does not say how its tokens are checked: {error}");
             last.failed = Some((Instant::now(), text.clone()));
-            Found::Unreadable(text, known)
+            SecretValue::Unreadable(text, known)
         }
     }
 }

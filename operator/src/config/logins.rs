@@ -8,22 +8,22 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Secret;
 use prost::Message;
 use resource::encode::AccountSecret;
-use resource::seal::{Bound, CertificateBody, Sealed, SealingKey, SecretBody};
+use resource::seal::{CertificateBody, SealContext, Sealed, SealingKey, SecretBody};
 use resource::{Cluster, DeliveryPool, RelayDomain, SmartHostAuth, SubmissionAccount};
-use sasl::{SALT_OCTETS, Verifier};
+use sasl::{SALT_BYTES, Verifier};
 
-use super::compile::{self, Accepted, Labels};
-use super::secrets::{Found, Made, Results, Wanted, made, text};
+use super::compile::{self, AcceptedDomains, Labels};
+use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, made, text};
 use crate::context::Context;
 use crate::index::smart_host_logins;
 
 /// Secrets that are read at once. The API server gives each client a fair share and lets the rest wait.
-pub const READ_AT_ONCE: usize = 16;
+pub const MAX_CONCURRENT_READS: usize = 16;
 /// Characters of an account's user name: `status.username` holds no more.
 const USERNAME_CHARACTERS_MAX: usize = 254;
 /// Bytes of a smart host's credentials, leaving room for the seal. The queue would refuse a larger
 /// document, and the changes of all other tenants with it.
-const CREDENTIAL_BYTES_MAX: usize = resource::document::BODY_OCTETS_MAX - 1024;
+const CREDENTIAL_BYTES_MAX: usize = resource::document::BODY_BYTES_MAX - 1024;
 /// Keys in the Secret of an account, and of a smart host.
 const PASSWORD: &str = "password";
 const PREVIOUS_PASSWORD: &str = "previousPassword";
@@ -36,28 +36,28 @@ const REFRESH_TOKEN: &str = "refresh-token";
 /// What the Secrets gave, by cluster.
 #[derive(Default)]
 pub struct Logins {
-    accounts: Results<AccountSecret>,
-    credentials: Results<Sealed>,
+    accounts: SecretCache<AccountSecret>,
+    credentials: SecretCache<Sealed>,
 }
 
 /// Namespace and name of a Secret.
 pub type SecretName = (String, String);
 
 /// Credentials by the Secrets that hold them.
-pub type Credentials = BTreeMap<SecretName, Found<Sealed>>;
+pub type Credentials = BTreeMap<SecretName, SecretValue<Sealed>>;
 
 /// For whom Secrets are read.
-pub struct Reader<'a> {
+pub struct SecretReader<'a> {
     /// The cluster, as results are kept for it.
     pub cluster: &'a str,
     /// Its sealing key, which gives the salts of accounts too.
-    pub with: Option<&'a SealingKey>,
+    pub sealing_key: Option<&'a SealingKey>,
     /// Its queue's.
     pub cluster_id: Option<&'a [u8; 16]>,
 }
 
 /// What is declared of a cluster and names Secrets.
-pub struct Naming<'a> {
+pub struct SecretReferences<'a> {
     /// The cluster as claims see it.
     pub home: Cluster<'a>,
     /// Labels of the accounts' namespaces.
@@ -65,12 +65,12 @@ pub struct Naming<'a> {
     /// Accounts that name the cluster.
     pub accounts: &'a [&'a SubmissionAccount],
     /// Domains that count.
-    pub accepted: &'a Accepted<'a>,
+    pub accepted: &'a AcceptedDomains<'a>,
     /// Delivery pools.
     pub pools: &'a [&'a DeliveryPool],
 }
 
-impl Naming<'_> {
+impl SecretReferences<'_> {
     /// The cluster takes accounts of its namespace. Who is refused does not have this program look into any Secret.
     pub fn admits(&self, account: &SubmissionAccount) -> bool {
         let namespace = account.metadata.namespace.as_deref();
@@ -79,41 +79,51 @@ impl Naming<'_> {
 }
 
 /// What the Secret of each account gives, in their order; `None`: the account names none, or the cluster does not admit it.
-pub async fn of_accounts(
+pub async fn read_account_secrets(
     context: &Context,
-    reader: &Reader<'_>,
-    naming: &Naming<'_>,
-) -> Vec<Option<Found<AccountSecret>>> {
-    let &Reader { cluster, with, .. } = reader;
+    reader: &SecretReader<'_>,
+    references: &SecretReferences<'_>,
+) -> Vec<Option<SecretValue<AccountSecret>>> {
+    let &SecretReader {
+        cluster,
+        sealing_key,
+        ..
+    } = reader;
     let cache = context.cache::<Logins>();
     let results = &cache.accounts;
     let mut before = results.take(cluster);
-    let reads = naming.accounts.iter().map(|account| {
-        let (namespace, name) = crate::place(*account).unwrap_or_default();
-        let place = format!("{namespace}/{name}");
-        let former = before.remove(&place);
+    let reads = references.accounts.iter().map(|account| {
+        let (namespace, name) = crate::namespace_and_name(*account).unwrap_or_default();
+        let cache_key = format!("{namespace}/{name}");
+        let former = before.remove(&cache_key);
         async move {
             let secret = account.spec.secret_name.as_deref();
-            let secret = secret.filter(|_| naming.admits(account))?;
-            let Some(with) = with else {
-                return Some(Read::not_now(place, former, NO_SALT));
+            let secret = secret.filter(|_| references.admits(account))?;
+            let Some(sealing_key) = sealing_key else {
+                return Some(SecretRead::skipped(cache_key, former, NO_SALT));
             };
-            let wanted = Wanted {
+            let wanted = SecretRequest {
                 namespace,
                 secret,
-                of: format!("{secret} {}", with.id()),
+                inputs: format!("{secret} {}", sealing_key.id()),
             };
-            let salt = with.salt(namespace, name);
-            let made = made(context, former, wanted, move |secret| login(secret, salt)).await;
-            Some(Read::of(place, made))
+            let salt = sealing_key.salt(namespace, name);
+            let made = made(context, former, wanted, move |secret| {
+                parse_account_secret(secret, salt)
+            })
+            .await;
+            Some(SecretRead::new(cache_key, made))
         }
     });
     let reads: Vec<_> = reads.collect();
-    let read: Vec<_> = stream::iter(reads).buffered(READ_AT_ONCE).collect().await;
+    let read: Vec<_> = stream::iter(reads)
+        .buffered(MAX_CONCURRENT_READS)
+        .collect()
+        .await;
     let mut known = HashMap::new();
     let read = read.into_iter();
     let found = read.map(|read| Some(read?.remember(&mut known))).collect();
-    results.keep(cluster, known);
+    results.store(cluster, known);
     found
 }
 
@@ -123,30 +133,38 @@ const NO_SALT: &str = "the RelayCluster has no sealing key, and without it no pa
 const NO_SEAL: &str = "the RelayCluster has no sealing key or no queue, and without them no password reaches a node; see its condition ConfigSynced";
 
 /// What came of one Secret.
-struct Read<T> {
+struct SecretRead<T> {
     /// Who names it.
-    place: String,
+    cache_key: String,
     /// To be kept for the next time.
-    made: Option<Made<T>>,
-    found: Found<T>,
+    made: Option<CachedSecret<T>>,
+    found: SecretValue<T>,
 }
 
-impl<T: Clone> Read<T> {
-    fn of(place: String, made: Made<T>) -> Read<T> {
+impl<T: Clone> SecretRead<T> {
+    fn new(cache_key: String, made: CachedSecret<T>) -> SecretRead<T> {
         let found = made.found.clone();
         let made = Some(made);
-        Read { place, made, found }
+        SecretRead {
+            cache_key,
+            made,
+            found,
+        }
     }
 
     /// It was not read: what was made of it before stays.
-    fn not_now(place: String, made: Option<Made<T>>, why: &str) -> Read<T> {
+    fn skipped(cache_key: String, made: Option<CachedSecret<T>>, reason: &str) -> SecretRead<T> {
         let former = made.as_ref().and_then(|made| made.found.value());
-        let found = Found::Unreadable(why.into(), former.cloned());
-        Read { place, made, found }
+        let found = SecretValue::Unreadable(reason.into(), former.cloned());
+        SecretRead {
+            cache_key,
+            made,
+            found,
+        }
     }
 
-    fn remember(self, known: &mut HashMap<String, Made<T>>) -> Found<T> {
-        known.extend(self.made.map(|made| (self.place, made)));
+    fn remember(self, known: &mut HashMap<String, CachedSecret<T>>) -> SecretValue<T> {
+        known.extend(self.made.map(|made| (self.cache_key, made)));
         self.found
     }
 }
@@ -155,7 +173,7 @@ impl<T: Clone> Read<T> {
 ///
 /// # Errors
 /// What is wrong with it, for people.
-fn login(secret: &Secret, salt: [u8; SALT_OCTETS]) -> Result<AccountSecret, String> {
+fn parse_account_secret(secret: &Secret, salt: [u8; SALT_BYTES]) -> Result<AccountSecret, String> {
     let password = text(secret, PASSWORD)?.ok_or_else(|| format!("has no `{PASSWORD}`"))?;
     let username = text(secret, USERNAME)?;
     if username
@@ -173,7 +191,7 @@ fn login(secret: &Secret, salt: [u8; SALT_OCTETS]) -> Result<AccountSecret, Stri
     Ok(AccountSecret {
         username,
         verifiers: verifiers
-            .map(|password| Verifier::of_password(password, salt))
+            .map(|password| Verifier::from_password(password, salt))
             .collect(),
     })
 }
@@ -200,17 +218,17 @@ pub fn of_domain(domain: &RelayDomain) -> impl Iterator<Item = NamedLogin<'_>> {
 /// one smart host may want its password and another one its client secret.
 pub async fn credentials(
     context: &Context,
-    reader: &Reader<'_>,
-    naming: &Naming<'_>,
+    reader: &SecretReader<'_>,
+    references: &SecretReferences<'_>,
 ) -> Credentials {
-    let &Reader {
+    let &SecretReader {
         cluster,
-        with,
+        sealing_key,
         cluster_id,
     } = reader;
-    let of_domains = naming.accepted.values();
+    let of_domains = references.accepted.values();
     let of_domains = of_domains.flat_map(|domain| of_domain(domain));
-    let of_pools = naming.pools.iter().flat_map(|pool| of_pool(pool));
+    let of_pools = references.pools.iter().flat_map(|pool| of_pool(pool));
     let named: BTreeSet<(&str, &str)> = of_domains
         .chain(of_pools)
         .map(|(namespace, auth)| (namespace, auth.secret()))
@@ -219,35 +237,38 @@ pub async fn credentials(
     let results = &cache.credentials;
     let mut before = results.take(cluster);
     let reads = named.into_iter().map(|(namespace, secret)| {
-        let place = format!("{namespace}/{secret}");
-        let former = before.remove(&place);
+        let cache_key = format!("{namespace}/{secret}");
+        let former = before.remove(&cache_key);
         async move {
             let name = (namespace.to_owned(), secret.to_owned());
-            let (Some(with), Some(cluster_id)) = (with, cluster_id) else {
-                return (name, Read::not_now(place, former, NO_SEAL));
+            let (Some(sealing_key), Some(cluster_id)) = (sealing_key, cluster_id) else {
+                return (name, SecretRead::skipped(cache_key, former, NO_SEAL));
             };
-            let wanted = Wanted {
+            let wanted = SecretRequest {
                 namespace,
                 secret,
-                of: format!("{} {cluster_id:?}", with.id()),
+                inputs: format!("{} {cluster_id:?}", sealing_key.id()),
             };
-            let (with, id, own) = (with.clone(), *cluster_id, name.clone());
+            let (sealing_key, id, own) = (sealing_key.clone(), *cluster_id, name.clone());
             let seal = move |secret: &Secret| {
                 let body = credential(secret)?;
-                let bound = Bound::credential(&id, &own.0, &own.1);
-                Ok(with.seal(bound, &body.encode_to_vec()))
+                let bound = SealContext::credential(&id, &own.0, &own.1);
+                Ok(sealing_key.seal(bound, &body.encode_to_vec()))
             };
             let made = made(context, former, wanted, seal).await;
-            (name, Read::of(place, made))
+            (name, SecretRead::new(cache_key, made))
         }
     });
     let reads: Vec<_> = reads.collect();
-    let read: Vec<_> = stream::iter(reads).buffered(READ_AT_ONCE).collect().await;
+    let read: Vec<_> = stream::iter(reads)
+        .buffered(MAX_CONCURRENT_READS)
+        .collect()
+        .await;
     let mut known = HashMap::new();
     let read = read.into_iter();
     let found = read.map(|(name, read)| (name, read.remember(&mut known)));
     let found = found.collect();
-    results.keep(cluster, known);
+    results.store(cluster, known);
     found
 }
 

@@ -16,10 +16,10 @@ use super::*;
 use crate::index::Index;
 
 fn secret(data: &[(&str, &str)]) -> Secret {
-    let octets = |text: &str| ByteString(text.as_bytes().into());
+    let to_bytes = |text: &str| ByteString(text.as_bytes().into());
     let data = data
         .iter()
-        .map(|(key, text)| ((*key).to_owned(), octets(text)));
+        .map(|(key, text)| ((*key).to_owned(), to_bytes(text)));
     Secret {
         data: Some(data.collect()),
         ..Secret::default()
@@ -27,25 +27,26 @@ fn secret(data: &[(&str, &str)]) -> Secret {
 }
 
 #[test]
-fn both_passwords_of_an_account_are_good_and_the_same_ones_give_the_same_octets() {
-    let salt = [3; SALT_OCTETS];
+fn both_passwords_verify_and_verifiers_are_deterministic() {
+    let salt = [3; SALT_BYTES];
     let texts = |data: &[(&str, &str)]| -> Vec<String> {
-        let login = login(&secret(data), salt).expect("it is good");
+        let login = parse_account_secret(&secret(data), salt).expect("it is good");
         login.verifiers.iter().map(Verifier::to_string).collect()
     };
     let (one, two) = ((PASSWORD, "one\n"), (PREVIOUS_PASSWORD, "two"));
-    let both = login(&secret(&[one, two, (USERNAME, "web")]), salt).expect("it is good");
+    let both =
+        parse_account_secret(&secret(&[one, two, (USERNAME, "web")]), salt).expect("it is good");
     assert_eq!(both.username.as_deref(), Some("web"));
     assert!(both.verifiers[0].verifies("one") && both.verifiers[1].verifies("two"));
     assert!(both.verifiers[0].shares_salt(&both.verifiers[1]));
     assert_eq!(texts(&[one, two]), texts(&[one, two]));
     assert_eq!(texts(&[one, (PREVIOUS_PASSWORD, "one")]).len(), 1);
-    let fault = login(&secret(&[two]), salt).unwrap_err();
+    let fault = parse_account_secret(&secret(&[two]), salt).unwrap_err();
     assert_eq!(fault, "has no `password`");
 }
 
 #[test]
-fn a_secret_that_two_smart_hosts_name_has_a_text_for_each() {
+fn secret_can_hold_password_and_client_secret() {
     let read = |data: &[(&str, &str)]| {
         let body = credential(&secret(data)).expect("it is good");
         [body.username, body.password, body.client_secret]
@@ -70,9 +71,9 @@ fn a_refresh_token_needs_no_client_secret() {
 fn a_secret_that_fits_no_document_or_status_is_refused() {
     let name = "a".repeat(USERNAME_CHARACTERS_MAX + 1);
     let account = |name: &str| {
-        login(
+        parse_account_secret(
             &secret(&[(PASSWORD, "p"), (USERNAME, name)]),
-            [3; SALT_OCTETS],
+            [3; SALT_BYTES],
         )
     };
     assert!(account(&name[1..]).is_ok());
@@ -91,10 +92,10 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
 }
 
 /// An API server that has every Secret, and notes which ones it gave.
-fn api_server(asked: &Arc<Mutex<BTreeSet<String>>>) -> Client {
-    let asked = asked.clone();
+fn api_server(requested: &Arc<Mutex<BTreeSet<String>>>) -> Client {
+    let requested = requested.clone();
     let give = move |Path((namespace, name)): Path<(String, String)>| async move {
-        asked
+        requested
             .lock()
             .expect("nobody panics with it")
             .insert(format!("{namespace}/{name}"));
@@ -138,7 +139,7 @@ pub fn context(client: Client) -> Context {
 
 /// Otherwise a refused tenant could make the operator read a Secret and describe its contents.
 #[tokio::test]
-async fn no_secret_is_read_that_only_a_refused_resource_names() {
+async fn secrets_of_rejected_resources_are_not_read() {
     let access = json!({"access": {"networks": ["10.0.0.0/8"], "domainOwnership": "Trust"}});
     let spec = serde_json::from_value(access).expect("a good cluster");
     let mut cluster = RelayCluster::new("postroad", spec);
@@ -168,7 +169,7 @@ async fn no_secret_is_read_that_only_a_refused_resource_names() {
     let domains: Vec<&RelayDomain> = domains.iter().collect();
     let (home, labels) = (compile::home(&cluster), Labels::new());
     let judged = compile::judge_domains(home, &domains, &labels);
-    let naming = Naming {
+    let naming = SecretReferences {
         home,
         labels: &labels,
         accounts: &accounts,
@@ -176,17 +177,17 @@ async fn no_secret_is_read_that_only_a_refused_resource_names() {
         pools: &[],
     };
     let key = SealingKey::new("1", &[1; 32]);
-    let reader = Reader {
+    let reader = SecretReader {
         cluster: "mail/postroad",
-        with: Some(&key),
+        sealing_key: Some(&key),
         cluster_id: Some(&[7; 16]),
     };
-    let asked = Arc::default();
-    let context = context(api_server(&asked));
-    let found = of_accounts(&context, &reader, &naming).await;
-    assert!(matches!(found[..], [Some(Found::Good(_)), None]));
+    let requested = Arc::default();
+    let context = context(api_server(&requested));
+    let found = read_account_secrets(&context, &reader, &naming).await;
+    assert!(matches!(found[..], [Some(SecretValue::Good(_)), None]));
     let credentials = credentials(&context, &reader, &naming).await;
     assert_eq!(credentials.len(), 1);
-    let asked = asked.lock().expect("nobody panics with it").clone();
-    assert_eq!(Vec::from_iter(asked), ["mail/account", "mail/good"]);
+    let requested = requested.lock().expect("nobody panics with it").clone();
+    assert_eq!(Vec::from_iter(requested), ["mail/account", "mail/good"]);
 }

@@ -37,8 +37,8 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::index::Index;
 use crate::names;
-use crate::pool::of_cluster;
-use crate::{pki, place};
+use crate::pool::list_in_cluster;
+use crate::{namespace_and_name, pki};
 
 mod accounts;
 mod ca_bundles;
@@ -55,41 +55,41 @@ mod sinks;
 mod status;
 mod tell;
 
-use compile::{Accepted, Compiled, Declared, Labels, SealedKey, Sealing};
-use logins::{Naming, Reader};
-use push::{Known, Pushed};
+use compile::{AcceptedDomains, CompileInput, Compiled, Labels, SealOutcome, SealedKey};
+use logins::{SecretReader, SecretReferences};
+use push::{PushOutcome, StoredConfig};
 use quota::OverQuota;
 use tell::StatusWriter;
 
 /// All domains are judged this often, also when nothing changes.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Labels of namespaces are asked for at most this often.
-const LABELS_LAST: Duration = Duration::from_secs(30);
+const LABELS_TTL: Duration = Duration::from_secs(30);
 /// Pauses between looks at who has what, each with how long after a change it holds: at first nodes need a moment only.
-const WAITS: [(Duration, Duration); 2] = [
+const POLL_INTERVALS: [(Duration, Duration); 2] = [
     (Duration::from_secs(5), Duration::from_millis(100)),
     (Duration::from_secs(60), Duration::from_secs(1)),
 ];
 /// And later.
-const WAITS_LONG: Duration = Duration::from_secs(5);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the queues hold, by cluster, and labels of namespaces.
 #[derive(Default)]
-pub struct Pushes {
-    known: Mutex<HashMap<String, Known>>,
+pub struct PushCache {
+    known: Mutex<HashMap<String, StoredConfig>>,
     /// The documents of the last write that succeeded. Unlike `known`, they survive an error.
     written: Mutex<HashMap<String, Arc<[Document]>>>,
-    labels: Mutex<HashMap<String, Asked>>,
+    labels: Mutex<HashMap<String, CachedLabels>>,
 }
 
 /// Labels of a namespace, and when they were asked for.
-type Asked = (Instant, BTreeMap<String, String>);
+type CachedLabels = (Instant, BTreeMap<String, String>);
 
 /// Judges all domains of one cluster, writes those that count to its queue and looks who has them.
 pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Result<Action, Error> {
-    let (namespace, name) = place(&*cluster)?;
+    let (namespace, name) = namespace_and_name(&*cluster)?;
     if cluster.spec.paused {
-        return Ok(Action::requeue(LOOK_AGAIN));
+        return Ok(Action::requeue(RESYNC_INTERVAL));
     }
     context.index.ready().await;
     let domains = domains_of(&context.index, namespace, name);
@@ -107,25 +107,32 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let namespaces = of_domains.chain(of_accounts).chain(of_sinks).collect();
     let labels = labels_of(&context, &cluster, namespaces).await?;
     let queue = queue_of(&context, &cluster).await?;
-    let with = seal::sealing_key(&context, namespace, name).await?;
+    let sealing_key = seal::sealing_key(&context, namespace, name).await?;
     // Before any Secret is read: who is refused has none of theirs looked into.
     let judged = compile::judge_domains(compile::home(&cluster), &domains, &labels);
     let accepted = compile::accepted(&domains, &judged);
-    let sealed = sealed_keys(&context, with.as_ref(), queue.as_ref(), &keys, &accepted).await;
+    let sealed = sealed_keys(
+        &context,
+        sealing_key.as_ref(),
+        queue.as_ref(),
+        &keys,
+        &accepted,
+    )
+    .await;
     let key = names::trust_domain(namespace, name);
-    let reader = Reader {
+    let reader = SecretReader {
         cluster: &key,
-        with: with.as_ref(),
+        sealing_key: sealing_key.as_ref(),
         cluster_id: queue.as_ref().map(|queue| &queue.id),
     };
-    let naming = Naming {
+    let naming = SecretReferences {
         home: compile::home(&cluster),
         labels: &labels,
         accounts: &accounts,
         accepted: &accepted,
         pools: &pools,
     };
-    let found = logins::of_accounts(&context, &reader, &naming).await;
+    let found = logins::read_account_secrets(&context, &reader, &naming).await;
     let credentials = logins::credentials(&context, &reader, &naming).await;
     let mut admitted = accounts.iter().filter(|account| naming.admits(account));
     let by_token = admitted.any(|account| account.spec.service_account_name.is_some());
@@ -136,15 +143,15 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let sent: Vec<&DkimKey> = keys
         .iter()
         .copied()
-        .filter(|key| compile::is_sent(key))
+        .filter(|key| compile::is_distributed(key))
         .collect();
     // Of several clusters each keeps its own only by forgetting nothing of the others.
     if context.index.keys.len() == keys.len() {
-        seal::keep(&context, &sent);
+        seal::prune_cache(&context, &sent);
     }
-    let cluster_id = queue.as_ref().map(|queue| queue.text.clone());
+    let cluster_id = queue.as_ref().map(|queue| queue.id_text.clone());
     let with_logins: Vec<_> = accounts.iter().copied().zip(found).collect();
-    let declared = Declared {
+    let declared = CompileInput {
         cluster: &cluster,
         domains: &domains,
         judged: &judged,
@@ -154,25 +161,25 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         pools: &pools,
         credentials: &credentials,
         issuer: issuer.as_ref(),
-        has_seal: with.is_some(),
+        has_sealing_key: sealing_key.is_some(),
     };
     let mut compiled = match compile::compile(declared) {
         Ok(compiled) => compiled,
         Err(text) => {
             let fault = Err((Reason::Invalid, text));
-            status::tell_cluster(&context, &cluster, cluster_id.as_deref(), fault).await?;
-            return Ok(Action::requeue(LOOK_AGAIN));
+            status::write_cluster_status(&context, &cluster, cluster_id.as_deref(), fault).await?;
+            return Ok(Action::requeue(RESYNC_INTERVAL));
         }
     };
     let bundles = ca_bundles::read(&context, &key, &naming).await;
     ca_bundles::add(&bundles, &pools, &mut compiled);
     let sinks = sinks::add(&context, &reader, &naming, sinks, &mut compiled).await;
-    let over_quota = OverQuota::of(&compiled.documents, namespace);
+    let over_quota = OverQuota::measure(&compiled.documents, namespace);
     let pushed = match &queue {
         Some(queue) => write(&context, &cluster, queue, &compiled, &over_quota).await,
         None => Err(Error::NotYet("the cluster's queue is not there yet".into())),
     };
-    let told = StatusWriter {
+    let status_writer = StatusWriter {
         context: &context,
         cluster: &cluster,
         domains: &domains,
@@ -185,7 +192,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         over_quota: &over_quota,
         queue: queue.as_ref().map_or("", |queue| &queue.name),
     };
-    let pushes = context.cache::<Pushes>();
+    let pushes = context.cache::<PushCache>();
     let written = {
         let mut written = pushes
             .written
@@ -199,31 +206,34 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     match pushed {
         Ok(pushed) => {
             let changed = pushed.known.changed;
-            let waits = told.with(&pushed, cluster_id.as_deref()).await?;
+            let waits = status_writer
+                .write_pushed(&pushed, cluster_id.as_deref())
+                .await?;
             let mut known = pushes.known.lock().unwrap_or_else(PoisonError::into_inner);
             known.insert(key, pushed.known);
             Ok(Action::requeue(match waits {
                 true => pause(changed.elapsed()),
-                false => LOOK_AGAIN,
+                false => RESYNC_INTERVAL,
             }))
         }
         Err(error) => {
-            told.without(
-                &error.to_string(),
-                cluster_id.as_deref(),
-                written.as_deref(),
-            )
-            .await?;
+            status_writer
+                .write_push_failed(
+                    &error.to_string(),
+                    cluster_id.as_deref(),
+                    written.as_deref(),
+                )
+                .await?;
             Err(error)
         }
     }
 }
 
 fn pause(since: Duration) -> Duration {
-    let mut waits = WAITS.iter();
+    let mut waits = POLL_INTERVALS.iter();
     waits
         .find(|(until, _)| since < *until)
-        .map_or(WAITS_LONG, |(_, pause)| *pause)
+        .map_or(SLOW_POLL_INTERVAL, |(_, pause)| *pause)
 }
 
 /// All domains that name the cluster, whatever their namespace.
@@ -255,7 +265,7 @@ fn accounts_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<Submiss
     let mut found = index.accounts.state();
     found.retain(|account| {
         account.metadata.deletion_timestamp.is_none()
-            && named_cluster(&account.spec.cluster_ref, account.namespace())
+            && resolve_cluster_ref(&account.spec.cluster_ref, account.namespace())
                 == (namespace.into(), cluster.into())
     });
     found.sort_by_key(|account| (account.namespace(), account.name_any()));
@@ -273,30 +283,32 @@ fn pools_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<DeliveryPo
     found
 }
 
-/// The keys as they are sent; `with`: what seals them.
+/// The keys as they are sent; `sealing_key`: what seals them.
 async fn sealed_keys<'a>(
     context: &Context,
-    with: Option<&SealingKey>,
-    queue: Option<&Queue>,
+    sealing_key: Option<&SealingKey>,
+    queue: Option<&QueueIdentity>,
     keys: &[&'a DkimKey],
-    accepted: &Accepted<'_>,
+    accepted: &AcceptedDomains<'_>,
 ) -> Vec<SealedKey<'a>> {
     let mut sealed = Vec::new();
     for object in keys.iter().copied() {
-        let made = match (with, queue) {
-            (None, _) => Sealing::NotNow,
-            (Some(with), Some(queue)) if compile::signs(object, accepted).is_some() => {
-                match seal::seal(context, with, &queue.id, object).await {
-                    Ok(made) => made.map_or(Sealing::Nothing, Sealing::Sealed),
+        let made = match (sealing_key, queue) {
+            (None, _) => SealOutcome::KeepExisting,
+            (Some(sealing_key), Some(queue))
+                if compile::signing_outbound(object, accepted).is_some() =>
+            {
+                match seal::seal(context, sealing_key, &queue.id, object).await {
+                    Ok(made) => made.map_or(SealOutcome::Nothing, SealOutcome::Sealed),
                     // One tenant's Secret must not hold up the configuration of all.
                     Err(error) => {
                         let (namespace, key) = (object.namespace(), object.name_any());
                         tracing::warn!(namespace, key, %error, "cannot read a DKIM key");
-                        Sealing::NotNow
+                        SealOutcome::KeepExisting
                     }
                 }
             }
-            _ => Sealing::Nothing,
+            _ => SealOutcome::Nothing,
         };
         sealed.push(SealedKey {
             object,
@@ -308,11 +320,11 @@ async fn sealed_keys<'a>(
 
 /// Namespace and name of the cluster that a domain belongs to.
 pub fn cluster_of(domain: &RelayDomain) -> (String, String) {
-    named_cluster(&domain.spec.cluster_ref, domain.namespace())
+    resolve_cluster_ref(&domain.spec.cluster_ref, domain.namespace())
 }
 
 /// Namespace and name of the cluster that something in a namespace names.
-pub fn named_cluster(reference: &ClusterRef, own: Option<String>) -> (String, String) {
+pub fn resolve_cluster_ref(reference: &ClusterRef, own: Option<String>) -> (String, String) {
     let namespace = reference.namespace.clone().or(own);
     (namespace.unwrap_or_default(), reference.name.clone())
 }
@@ -330,11 +342,11 @@ async fn labels_of(
     let api: Api<Namespace> = Api::all(context.client.clone());
     for name in names {
         let known = {
-            let pushes = context.cache::<Pushes>();
+            let pushes = context.cache::<PushCache>();
             let known = pushes.labels.lock().unwrap_or_else(PoisonError::into_inner);
             let recent = known
                 .get(&name)
-                .filter(|(asked, _)| asked.elapsed() < LABELS_LAST);
+                .filter(|(fetched_at, _)| fetched_at.elapsed() < LABELS_TTL);
             recent.map(|(_, labels)| labels.clone())
         };
         let found = match known {
@@ -344,7 +356,7 @@ async fn labels_of(
                 let found = found
                     .and_then(|namespace| namespace.metadata.labels)
                     .unwrap_or_default();
-                let pushes = context.cache::<Pushes>();
+                let pushes = context.cache::<PushCache>();
                 let mut known = pushes.labels.lock().unwrap_or_else(PoisonError::into_inner);
                 known.insert(name.clone(), (Instant::now(), found.clone()));
                 found
@@ -356,16 +368,19 @@ async fn labels_of(
 }
 
 /// The queue of a cluster.
-struct Queue {
+struct QueueIdentity {
     id: [u8; 16],
-    text: String,
+    id_text: String,
     /// Of its QueuePool.
     name: String,
 }
 
-async fn queue_of(context: &Context, cluster: &RelayCluster) -> Result<Option<Queue>, Error> {
-    let (namespace, name) = place(cluster)?;
-    let pools = of_cluster(context, namespace, |pool: &QueuePool| {
+async fn queue_of(
+    context: &Context,
+    cluster: &RelayCluster,
+) -> Result<Option<QueueIdentity>, Error> {
+    let (namespace, name) = namespace_and_name(cluster)?;
+    let pools = list_in_cluster(context, namespace, |pool: &QueuePool| {
         pool.spec.cluster_ref.name == name
     })
     .await?;
@@ -377,10 +392,10 @@ async fn queue_of(context: &Context, cluster: &RelayCluster) -> Result<Option<Qu
         .as_ref()
         .and_then(|status| status.cluster_id.clone());
     Ok(text.and_then(|text| {
-        Some(Queue {
+        Some(QueueIdentity {
             id: *uuid::Uuid::parse_str(&text).ok()?.as_bytes(),
             name: pool.name_any(),
-            text,
+            id_text: text,
         })
     }))
 }
@@ -388,11 +403,11 @@ async fn queue_of(context: &Context, cluster: &RelayCluster) -> Result<Option<Qu
 async fn write(
     context: &Context,
     cluster: &RelayCluster,
-    queue: &Queue,
+    queue: &QueueIdentity,
     compiled: &Compiled,
     over_quota: &OverQuota,
-) -> Result<Pushed, Error> {
-    let (namespace, name) = place(cluster)?;
+) -> Result<PushOutcome, Error> {
+    let (namespace, name) = namespace_and_name(cluster)?;
     let Some(ca) = pki::find_ca(&context.client, namespace, name).await? else {
         return Err(Error::NotYet(format!("the CA of {name} is not there yet")));
     };
@@ -401,7 +416,7 @@ async fn write(
     let key = names::trust_domain(namespace, name);
     // Taken out: after an error nothing is known.
     let known = {
-        let pushes = context.cache::<Pushes>();
+        let pushes = context.cache::<PushCache>();
         let mut known = pushes.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.remove(&key)
     };

@@ -13,7 +13,7 @@ const NAMED_MAX: usize = 3;
 pub struct Nodes {
     edge: BTreeSet<String>,
     delivery: BTreeSet<String>,
-    said: BTreeMap<String, ConfigNode>,
+    acks: BTreeMap<String, ConfigNode>,
 }
 
 /// How far a document is.
@@ -29,15 +29,15 @@ pub enum Progress {
 
 impl Nodes {
     /// Of the ready pods by name, and what the queue heard of nodes.
-    pub fn new(edge: BTreeSet<String>, delivery: BTreeSet<String>, said: Vec<ConfigNode>) -> Nodes {
-        let said = said
+    pub fn new(edge: BTreeSet<String>, delivery: BTreeSet<String>, acks: Vec<ConfigNode>) -> Nodes {
+        let acks = acks
             .into_iter()
             .map(|node| (node.name.clone(), node))
             .collect();
         Nodes {
             edge,
             delivery,
-            said,
+            acks,
         }
     }
 
@@ -46,11 +46,11 @@ impl Nodes {
         let gets = |role| [Audience::All, role].contains(&audience);
         let delivery = self.delivery.iter().filter(|_| gets(Audience::Delivery));
         let edge = self.edge.iter().filter(|_| gets(Audience::Edge));
-        self.among(delivery.chain(edge), key, revision)
+        self.progress_among(delivery.chain(edge), key, revision)
     }
 
     /// Of a document that a revision brought, at these pods.
-    pub fn among<'a>(
+    pub fn progress_among<'a>(
         &self,
         pods: impl Iterator<Item = &'a String>,
         key: &str,
@@ -60,7 +60,7 @@ impl Nodes {
         let mut all = 0;
         for pod in pods {
             all += 1;
-            let Some(node) = self.said.get(pod) else {
+            let Some(node) = self.acks.get(pod) else {
                 missing.push(pod.as_str());
                 continue;
             };
@@ -100,10 +100,10 @@ impl Nodes {
     }
 
     /// Those of them that have a revision.
-    pub fn with(&self, revision: u64) -> usize {
+    pub fn count_at_revision(&self, revision: u64) -> usize {
         let pods = self.edge.iter().chain(&self.delivery);
-        let said = pods.filter_map(|pod| self.said.get(pod));
-        said.filter(|node| node.acknowledged >= revision).count()
+        let acks = pods.filter_map(|pod| self.acks.get(pod));
+        acks.filter(|node| node.acknowledged >= revision).count()
     }
 }
 
@@ -131,13 +131,13 @@ mod tests {
     }
 
     #[test]
-    fn a_document_is_there_when_every_ready_pod_that_gets_it_said_so() {
-        let said = vec![
+    fn document_is_done_when_all_ready_pods_acknowledge() {
+        let acks = vec![
             node("e1", 5, &[]),
             node("d1", 7, &["b"]),
             node("gone", 0, &[]),
         ];
-        let nodes = Nodes::new(set(&["e1"]), set(&["d1"]), said);
+        let nodes = Nodes::new(set(&["e1"]), set(&["d1"]), acks);
         assert_eq!(nodes.progress("a", 5, Audience::All), Progress::Done);
         assert!(
             matches!(nodes.progress("a", 6, Audience::All), Progress::Waits(text) if text.starts_with("e1 "))
@@ -160,7 +160,14 @@ mod tests {
             matches!(nodes.progress("b", 8, Audience::All), Progress::Waits(_)),
             "it spoke of the previous one"
         );
-        assert_eq!((nodes.with(5), nodes.with(6), nodes.total()), (2, 1, 2));
+        assert_eq!(
+            (
+                nodes.count_at_revision(5),
+                nodes.count_at_revision(6),
+                nodes.total()
+            ),
+            (2, 1, 2)
+        );
 
         let silent = Nodes::new(
             set(&["e1", "e2"]),

@@ -17,7 +17,7 @@ const WRITER: &str = "operator";
 
 /// A document as the queue holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct StoredDocument {
     sha256: Bytes,
     /// Of what it was compiled from.
     pub generation: u64,
@@ -27,10 +27,10 @@ pub struct Held {
 
 /// What the queue holds of ours.
 #[derive(Clone, Debug)]
-pub struct Known {
+pub struct StoredConfig {
     revision: u64,
     /// By key.
-    pub documents: BTreeMap<String, Held>,
+    pub documents: BTreeMap<String, StoredDocument>,
     /// Of domains that are declared no more.
     pub retired: Retirements,
     /// When something was written last.
@@ -38,35 +38,35 @@ pub struct Known {
 }
 
 /// By the key of a document: a node that is too old for it.
-pub type Outdated = BTreeMap<String, OutdatedNode>;
+pub type OutdatedNodes = BTreeMap<String, OutdatedNode>;
 
 /// What was written, and who has what.
-pub struct Pushed {
+pub struct PushOutcome {
     /// What the queue holds now.
-    pub known: Known,
+    pub known: StoredConfig,
     /// Of the whole configuration.
     pub revision: u64,
     /// Nodes that watch.
     pub nodes: Vec<ConfigNode>,
     /// Documents with a setting that some node would ignore. Their previous versions stay.
-    pub outdated: Outdated,
+    pub outdated: OutdatedNodes,
 }
 
-impl Known {
+impl StoredConfig {
     /// The revision that brought a document as it is.
     pub fn revision_of(&self, key: &str) -> Option<u64> {
         self.documents.get(key).map(|held| held.revision)
     }
 
-    fn of(view: &ConfigView) -> Known {
+    fn from_view(view: &ConfigView) -> StoredConfig {
         let own = view.documents.iter().filter(|one| one.writer == WRITER);
-        let held = |one: &proto::v1::ConfigListed| Held {
+        let held = |one: &proto::v1::ConfigListed| StoredDocument {
             sha256: one.sha256.clone(),
             generation: one.generation,
             audience: one.audience,
             revision: one.revision,
         };
-        Known {
+        StoredConfig {
             revision: view.writer_revision(WRITER),
             documents: own.map(|one| (one.key.clone(), held(one))).collect(),
             retired: Retirements::default(),
@@ -75,7 +75,7 @@ impl Known {
     }
 
     /// What has to be written so that the queue holds these documents and no others of ours, but for those that it keeps.
-    fn change(
+    fn diff(
         &self,
         wanted: &[Document],
         kept: &BTreeSet<String>,
@@ -83,7 +83,7 @@ impl Known {
     ) -> PutChange {
         let (upserts, refused): (Vec<ConfigDocument>, Vec<ConfigDocument>) = wanted
             .iter()
-            .map(wire)
+            .map(to_wire)
             .filter(|one| {
                 self.documents
                     .get(&one.key)
@@ -114,10 +114,10 @@ impl Known {
         wanted: &[Document],
         kept: &mut BTreeSet<String>,
         view: &ConfigView,
-    ) -> (Vec<Document>, Outdated) {
-        let (mut supported, mut outdated) = (Vec::new(), Outdated::new());
+    ) -> (Vec<Document>, OutdatedNodes) {
+        let (mut supported, mut outdated) = (Vec::new(), OutdatedNodes::new());
         for document in wanted {
-            if let Some(needs) = Requirement::of_document(document)
+            if let Some(needs) = Requirement::for_document(document)
                 && let Err(node) = view.check_setting(&needs.field, needs.feature_level)
             {
                 let key = document.key.to_string();
@@ -135,12 +135,12 @@ impl Known {
     }
 
     /// It was written.
-    fn note(&mut self, change: &PutChange, revision: u64) {
+    fn record_write(&mut self, change: &PutChange, revision: u64) {
         for key in &change.deletes {
             self.documents.remove(key);
         }
         for one in &change.upserts {
-            let held = Held {
+            let held = StoredDocument {
                 sha256: one.sha256.clone(),
                 generation: one.generation,
                 audience: one.audience,
@@ -153,11 +153,11 @@ impl Known {
     }
 }
 
-fn same(held: &Held, one: &ConfigDocument) -> bool {
+fn same(held: &StoredDocument, one: &ConfigDocument) -> bool {
     held.sha256 == one.sha256 && held.generation == one.generation && held.audience == one.audience
 }
 
-fn wire(document: &Document) -> ConfigDocument {
+fn to_wire(document: &Document) -> ConfigDocument {
     let audience = match document.audience {
         Audience::All => ConfigAudience::All,
         Audience::Edge => ConfigAudience::Edge,
@@ -180,11 +180,11 @@ fn wire(document: &Document) -> ConfigDocument {
 /// What the queue said; then nothing is known any more.
 pub async fn push(
     queue: &QueueClient,
-    known: Option<Known>,
+    known: Option<StoredConfig>,
     wanted: &[Document],
     kept: &BTreeSet<String>,
     over_quota: &OverQuota,
-) -> Result<Pushed, Error> {
+) -> Result<PushOutcome, Error> {
     let client = queue.config();
     let call = |error: proto::client::CallError| Error::Queue(error.to_string());
     let mut view = client.writers_and_nodes().await.map_err(call)?;
@@ -194,19 +194,19 @@ pub async fn push(
         Some(known) => known,
         None => {
             view = client.status().await.map_err(call)?;
-            Known::of(&view)
+            StoredConfig::from_view(&view)
         }
     };
     // A domain that waits for older nodes is still declared, and must not be retired.
-    let stays = retire::look(queue, &mut known, wanted).await?;
+    let retained = retire::update_retired(queue, &mut known, wanted).await?;
     let mut kept = kept.clone();
     let (wanted, outdated) = known.supported(wanted, &mut kept, &view);
     let (wanted, kept) = (wanted.as_slice(), &kept);
     // A domain that is another's from now on is free before it is taken.
-    let all = [stays.documents.as_slice(), wanted].concat();
-    let mut change = known.change(&all, &(kept | &stays.keys), over_quota);
+    let all = [retained.documents.as_slice(), wanted].concat();
+    let mut change = known.diff(&all, &(kept | &retained.keys), over_quota);
     if change.upserts.is_empty() && change.deletes.is_empty() {
-        return Ok(Pushed {
+        return Ok(PushOutcome {
             known,
             revision: view.revision,
             nodes: view.nodes,
@@ -217,25 +217,27 @@ pub async fn push(
         .put(WRITER, Some(known.revision), change.clone())
         .await;
     // What is declared comes first.
-    if is_too_large(&put) && !stays.documents.is_empty() {
+    if is_too_large(&put) && !retained.documents.is_empty() {
         tracing::warn!(
-            domains = stays.documents.len(),
+            domains = retained.documents.len(),
             "the configuration has no room for domains that are declared no more: mail that waits for them follows their MX records"
         );
-        change = known.change(wanted, kept, over_quota);
+        change = known.diff(wanted, kept, over_quota);
         // A part of the first may have been written.
         put = client.put(WRITER, None, change.clone()).await;
     }
     let (upserts, deletes) = (change.upserts.len(), change.deletes.len());
     let revision = put.map_err(|error| match error {
         PutError::Call(error) => call(error),
-        PutError::Owned { .. } | PutError::Refused { .. } => Error::Refused(error.to_string()),
+        PutError::OwnedByOtherWriter { .. } | PutError::Refused { .. } => {
+            Error::Refused(error.to_string())
+        }
         PutError::Conflict { .. } => Error::NotYet(error.to_string()),
     })?;
     tracing::info!(revision, upserts, deletes, "wrote what is declared");
-    known.note(&change, revision);
+    known.record_write(&change, revision);
     let nodes = client.writers_and_nodes().await.map_err(call)?.nodes;
-    Ok(Pushed {
+    Ok(PushOutcome {
         known,
         revision,
         nodes,
@@ -263,8 +265,8 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_written_and_what_is_declared_no_more_goes() {
-        let mut known = Known {
+    fn diff_writes_changes_and_deletes_undeclared_documents() {
+        let mut known = StoredConfig {
             revision: 0,
             documents: BTreeMap::new(),
             retired: Retirements::default(),
@@ -272,21 +274,21 @@ mod tests {
         };
         let first = [document("x", 1, b"x"), document("y", 1, b"y")];
         let (none, within) = (BTreeSet::new(), OverQuota::default());
-        let change = known.change(&first, &none, &within);
+        let change = known.diff(&first, &none, &within);
         assert_eq!((change.upserts.len(), change.complete), (2, false));
-        known.note(&change, 7);
-        assert_eq!(known.change(&first, &none, &within), PutChange::default());
+        known.record_write(&change, 7);
+        assert_eq!(known.diff(&first, &none, &within), PutChange::default());
         let second = [document("x", 2, b"x"), document("z", 1, b"z")];
         let kept = BTreeSet::from(["RelayDomain/a/y".to_owned()]);
-        assert!(known.change(&second, &kept, &within).deletes.is_empty());
-        let change = known.change(&second, &none, &within);
+        assert!(known.diff(&second, &kept, &within).deletes.is_empty());
+        let change = known.diff(&second, &none, &within);
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/a/x", "RelayDomain/a/z"]);
         assert_eq!(change.deletes, ["RelayDomain/a/y"]);
-        known.note(&change, 9);
+        known.record_write(&change, 9);
         assert_eq!(known.revision_of("RelayDomain/a/x"), Some(9));
         assert_eq!(known.revision_of("RelayDomain/a/y"), None);
-        assert_eq!(known.change(&second, &none, &within), PutChange::default());
+        assert_eq!(known.diff(&second, &none, &within), PutChange::default());
     }
 
     #[test]
@@ -299,8 +301,8 @@ mod tests {
             compiled.documents
         };
         let within = OverQuota::default();
-        let mut known = Known::of(&ConfigView::default());
-        known.note(&known.change(&cluster(""), &BTreeSet::new(), &within), 1);
+        let mut known = StoredConfig::from_view(&ConfigView::default());
+        known.record_write(&known.diff(&cluster(""), &BTreeSet::new(), &within), 1);
         for (access, role, feature_level, waits) in [
             ("nextHopNetworks: []", "delivery", 0, true),
             ("maxTokenLifetimeSeconds: 3600", "edge", 0, true),
@@ -321,7 +323,7 @@ mod tests {
             let wanted = [cluster(access), vec![document("x", 1, b"x")]].concat();
             let mut kept = BTreeSet::new();
             let (supported, outdated) = known.supported(&wanted, &mut kept, &view);
-            let change = known.change(&supported, &kept, &within);
+            let change = known.diff(&supported, &kept, &within);
             assert_eq!(!outdated.is_empty(), waits, "{access} {role}");
             assert_eq!(change.upserts.len(), if waits { 1 } else { 2 });
             assert!(change.deletes.is_empty());
@@ -339,9 +341,9 @@ mod tests {
             compiled.documents[0].clone()
         };
         let within = OverQuota::default();
-        let mut known = Known::of(&ConfigView::default());
-        let first = known.change(&[domain("changed", "")], &BTreeSet::new(), &within);
-        known.note(&first, 1);
+        let mut known = StoredConfig::from_view(&ConfigView::default());
+        let first = known.diff(&[domain("changed", "")], &BTreeSet::new(), &within);
+        known.record_write(&first, 1);
         let ca = ", tls: Required, caSecretName: ca";
         let mut bundle = document("ca", 0, b"");
         bundle.key.kind = DocumentKind::CaBundle;
@@ -369,7 +371,7 @@ mod tests {
             };
             let mut kept = BTreeSet::new();
             let (supported, outdated) = known.supported(&wanted, &mut kept, &view);
-            let change = known.change(&supported, &kept, &within);
+            let change = known.diff(&supported, &kept, &within);
             assert_eq!(
                 (change.upserts.len(), outdated.len()),
                 (written, 4 - written),
@@ -380,16 +382,16 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_over_its_quota_can_only_delete_and_holds_up_no_other() {
+    fn over_quota_namespace_only_deletes_and_blocks_no_others() {
         use crate::config::quota::tests::documents;
 
-        let mut known = Known::of(&ConfigView::default());
+        let mut known = StoredConfig::from_view(&ConfigView::default());
         let none = BTreeSet::new();
-        let first = known.change(&documents("large", 2, 1), &none, &OverQuota::default());
-        known.note(&first, 1);
+        let first = known.diff(&documents("large", 2, 1), &none, &OverQuota::default());
+        known.record_write(&first, 1);
         let mut wanted = documents("large", 600, 32 << 10).split_off(1);
         wanted.extend(documents("shop", 1, 1));
-        let change = known.change(&wanted, &none, &OverQuota::of(&wanted, "mail"));
+        let change = known.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/shop/0"]);
         assert_eq!(change.deletes, ["RelayDomain/large/0"]);
@@ -403,15 +405,15 @@ mod tests {
         for account in &mut wanted[..2] {
             account.key.kind = DocumentKind::SubmissionAccount;
         }
-        let mut known = Known::of(&ConfigView::default());
+        let mut known = StoredConfig::from_view(&ConfigView::default());
         let none = BTreeSet::new();
-        let first = known.change(&wanted, &none, &OverQuota::default());
-        known.note(&first, 1);
+        let first = known.diff(&wanted, &none, &OverQuota::default());
+        known.record_write(&first, 1);
         for changed in &mut wanted[1..] {
             changed.generation += 1;
         }
         wanted.extend(documents("large", 600, 32 << 10).split_off(3));
-        let change = known.change(&wanted, &none, &OverQuota::of(&wanted, "mail"));
+        let change = known.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
         assert!(change.upserts.is_empty());
         assert_eq!(change.deletes, ["SubmissionAccount/large/1"]);
     }

@@ -20,7 +20,7 @@ pub struct OverQuota(BTreeSet<String>);
 
 impl OverQuota {
     /// Measures every namespace except `home`, the RelayCluster's own.
-    pub fn of(documents: &[Document], home: &str) -> OverQuota {
+    pub fn measure(documents: &[Document], home: &str) -> OverQuota {
         let mut used: HashMap<&str, (usize, usize)> = HashMap::new();
         for document in documents {
             let (count, bytes) = used.entry(&document.key.namespace).or_default();
@@ -74,7 +74,7 @@ pub mod tests {
             documents("many", DOCUMENTS_MAX + 1, 1),
             documents("full", DOCUMENTS_MAX, 900),
         ];
-        let over = OverQuota::of(&all.concat(), "mail");
+        let over = OverQuota::measure(&all.concat(), "mail");
         assert_eq!(Vec::from_iter(&over.0), ["large", "many"]);
     }
 }

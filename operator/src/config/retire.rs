@@ -7,32 +7,34 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use proto::client::{FormerDomain, QueueClient};
-use resource::{Document, DocumentKey, DocumentKind, HEARD_MS, Retired, domain_of_key, retire};
+use proto::client::{QueueClient, RemovedDomain};
+use resource::{
+    Document, DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire,
+};
 use tokio::time::{Instant, timeout};
 
-use super::compile::only_holds;
-use super::push::Known;
+use super::compile::is_reservation;
+use super::push::StoredConfig;
 use crate::error::Error;
 
 /// Between two questions whether mail still needs them: the queue may have to look through all that waits.
-const PAUSE: Duration = Duration::from_secs(50);
+const CHECK_INTERVAL: Duration = Duration::from_secs(50);
 /// All documents are there within this, or nobody leads the control group.
-const BODIES: Duration = Duration::from_secs(15);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// What is declared does not wait for longer than this until the queue has looked through its mail.
-const ANSWERS: Duration = Duration::from_secs(20);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Domains that are declared no more, by the keys of their documents.
 #[derive(Clone, Debug, Default)]
 pub struct Retirements {
-    all: BTreeMap<String, Retired>,
+    all: BTreeMap<String, RetiredDomain>,
     /// When the queue was asked last.
-    asked: Option<Instant>,
+    last_check: Option<Instant>,
 }
 
 /// What the queue is to hold beside what is declared.
 #[derive(Debug, Default)]
-pub struct Stays {
+pub struct RetainedDocuments {
     /// Of the domains.
     pub documents: Vec<Document>,
     /// Keys of the documents of their signing keys and of their smart hosts' logins, which stay as they are.
@@ -43,11 +45,11 @@ pub struct Stays {
 ///
 /// # Errors
 /// The queue does not say what it holds.
-pub async fn look(
+pub async fn update_retired(
     queue: &QueueClient,
-    known: &mut Known,
+    known: &mut StoredConfig,
     wanted: &[Document],
-) -> Result<Stays, Error> {
+) -> Result<RetainedDocuments, Error> {
     let declared: BTreeSet<&DocumentKey> = wanted.iter().map(|one| &one.key).collect();
     let gone = gone(known.documents.keys(), &declared);
     let retired = &mut known.retired;
@@ -74,8 +76,8 @@ pub async fn look(
             }
         }
     }
-    retired.ask(queue).await;
-    Ok(retired.stays(known.documents.keys(), &declared))
+    retired.drop_unneeded(queue).await;
+    Ok(retired.retained(known.documents.keys(), &declared))
 }
 
 fn now_ms() -> u64 {
@@ -90,7 +92,7 @@ fn gone<'a>(
     let domain = |text: &'a String| {
         let key: DocumentKey = text.parse().ok()?;
         let gone = key.kind == DocumentKind::RelayDomain && !declared.contains(&key);
-        (gone && !only_holds(&key)).then(|| (text.clone(), key))
+        (gone && !is_reservation(&key)).then(|| (text.clone(), key))
     };
     held.filter_map(domain).collect()
 }
@@ -98,7 +100,7 @@ fn gone<'a>(
 /// The documents themselves: the queue lists them without.
 async fn bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
     let mut stream = queue.config().watch();
-    let news = timeout(BODIES, stream.next()).await;
+    let news = timeout(FETCH_TIMEOUT, stream.next()).await;
     let news = news.map_err(|_| Error::Queue("it does not tell its documents".into()))?;
     let bodies = news.upserts.into_iter().map(|one| (one.key, one.body));
     Ok(bodies.collect())
@@ -111,17 +113,19 @@ impl Retirements {
     }
 
     /// Forgets the domains that no mail needs any more.
-    async fn ask(&mut self, queue: &QueueClient) {
+    async fn drop_unneeded(&mut self, queue: &QueueClient) {
         let now_ms = now_ms();
-        let recently = self.asked.is_some_and(|asked| asked.elapsed() < PAUSE);
+        let recently = self
+            .last_check
+            .is_some_and(|last_check| last_check.elapsed() < CHECK_INTERVAL);
         if recently || self.due(now_ms).is_empty() {
             return;
         }
-        self.asked = Some(Instant::now());
+        self.last_check = Some(Instant::now());
         let due = self.due(now_ms);
-        let former: Vec<FormerDomain<'_>> = due.iter().map(|(_, one)| former(one)).collect();
+        let former: Vec<RemovedDomain<'_>> = due.iter().map(|(_, one)| former(one)).collect();
         let admin = queue.admin();
-        let needed = match timeout(ANSWERS, admin.needed(&former)).await {
+        let needed = match timeout(SCAN_TIMEOUT, admin.domains_still_needed(&former)).await {
             Ok(Ok(needed)) => needed,
             // They stay as they are.
             Ok(Err(error)) => {
@@ -143,17 +147,21 @@ impl Retirements {
     }
 
     /// Those of which every node at the edge has heard that they are gone.
-    fn due(&self, now_ms: u64) -> Vec<(&String, &Retired)> {
-        let heard = |one: &Retired| now_ms >= one.since_ms.saturating_add(HEARD_MS);
-        self.all.iter().filter(|(_, one)| heard(one)).collect()
+    fn due(&self, now_ms: u64) -> Vec<(&String, &RetiredDomain)> {
+        let has_propagated =
+            |one: &RetiredDomain| now_ms >= one.since_ms.saturating_add(RETIREMENT_GRACE_MS);
+        self.all
+            .iter()
+            .filter(|(_, one)| has_propagated(one))
+            .collect()
     }
 
     /// Their documents, and the keys that are theirs.
-    fn stays<'a>(
+    fn retained<'a>(
         &self,
         held: impl Iterator<Item = &'a String>,
         declared: &BTreeSet<&DocumentKey>,
-    ) -> Stays {
+    ) -> RetainedDocuments {
         let all = self.all.values();
         let documents: Vec<Document> = all.clone().map(|one| one.document.clone()).collect();
         let logins = all.clone().flat_map(|one| &one.credentials);
@@ -178,27 +186,27 @@ impl Retirements {
         let theirs =
             |text: &&String| logins.contains(*text) || !signing.is_empty() && signs(text.as_str());
         let keys = held.filter(theirs).cloned().collect();
-        Stays { documents, keys }
+        RetainedDocuments { documents, keys }
     }
 }
 
-fn former(one: &Retired) -> FormerDomain<'_> {
-    FormerDomain {
+fn former(one: &RetiredDomain) -> RemovedDomain<'_> {
+    RemovedDomain {
         domain: &one.domain,
         tenant: &one.tenant,
         signs: one.signs,
-        until_ms: one.since_ms.saturating_add(HEARD_MS),
+        until_ms: one.since_ms.saturating_add(RETIREMENT_GRACE_MS),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use resource::encode::{Habitat, Named, relay_domain};
+    use resource::encode::{ResourceId, ResourceSource, relay_domain};
 
     use super::*;
 
     fn retired(name: &str, since_ms: u64) -> Retirements {
-        let of = Named {
+        let of = ResourceId {
             namespace: "a",
             name,
             generation: 1,
@@ -207,16 +215,16 @@ mod tests {
         let outbound = serde_json::json!({"smartHosts": [host]});
         let spec = serde_json::json!({"domain": format!("{name}.test"), "outbound": outbound});
         let spec = serde_json::from_value(spec).expect("a spec");
-        let document = relay_domain(of, &spec, Habitat::Kubernetes).expect("good");
+        let document = relay_domain(of, &spec, ResourceSource::Kubernetes).expect("good");
         let retired = retire(document.key, 1, &document.body, since_ms).expect("it is read");
         Retirements {
             all: BTreeMap::from([(format!("RelayDomain/a/{name}"), retired)]),
-            asked: None,
+            last_check: None,
         }
     }
 
     #[test]
-    fn a_domain_that_is_declared_no_more_keeps_its_document_and_its_keys_and_no_others() {
+    fn retired_domain_retains_only_its_own_documents() {
         let held = [
             "Credential/a/other",
             "Credential/a/provider",
@@ -235,16 +243,16 @@ mod tests {
         let declared = BTreeSet::from([&by]);
         let gone = gone(held.iter(), &declared);
         assert_eq!(gone.keys().collect::<Vec<_>>(), ["RelayDomain/a/gone"]);
-        let stays = retired("gone", 1).stays(held.iter(), &declared);
+        let stays = retired("gone", 1).retained(held.iter(), &declared);
         assert_eq!(stays.documents[0].key.to_string(), "RelayDomain/a/gone");
         let kept: Vec<&String> = stays.keys.iter().collect();
         assert_eq!(kept, ["Credential/a/provider", "DkimKey/a/gone-pr1a"]);
     }
 
     #[test]
-    fn the_queue_is_asked_when_every_edge_has_heard_that_a_domain_is_gone() {
+    fn retired_domain_is_checked_after_propagation_delay() {
         let one = retired("gone", 1_000);
-        assert!(one.due(1_000 + HEARD_MS - 1).is_empty());
-        assert_eq!(one.due(1_000 + HEARD_MS).len(), 1);
+        assert!(one.due(1_000 + RETIREMENT_GRACE_MS - 1).is_empty());
+        assert_eq!(one.due(1_000 + RETIREMENT_GRACE_MS).len(), 1);
     }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::Api;
 use resource::DkimKey;
 use resource::dkim::PublicKey;
-use resource::seal::{Bound, Sealed, SealingKey, SealingKeys};
+use resource::seal::{SealContext, Sealed, SealingKey, SealingKeys};
 
 use crate::context::Context;
 use crate::dkim_key::private_key;
@@ -28,8 +28,8 @@ pub async fn sealing_key(
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let found = secrets.get_opt(&names::seal_secret(cluster)).await?;
     let data = found.and_then(|secret| secret.data).unwrap_or_default();
-    let found = data.iter().filter_map(|(id, octets)| {
-        let key = keys::sealing_key(&octets.0)?;
+    let found = data.iter().filter_map(|(id, bytes)| {
+        let key = keys::sealing_key(&bytes.0)?;
         Some(SealingKey::new(id.clone(), &key))
     });
     Ok(SealingKeys::new(found.collect()).newest().cloned())
@@ -42,7 +42,7 @@ pub async fn seal(
     cluster_id: &[u8; 16],
     key: &DkimKey,
 ) -> Result<Option<Sealed>, Error> {
-    let (namespace, name) = crate::place(key)?;
+    let (namespace, name) = crate::namespace_and_name(key)?;
     let Some(record) = key
         .status
         .as_ref()
@@ -50,14 +50,14 @@ pub async fn seal(
     else {
         return Ok(None);
     };
-    let place = format!("{namespace}/{name}");
-    let of = format!("{} {} {cluster_id:?}", record.value, with.id());
+    let cache_key = format!("{namespace}/{name}");
+    let fingerprint = format!("{} {} {cluster_id:?}", record.value, with.id());
     let remembered = {
         let cache = context.cache::<SealedKeys>();
         let sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
         sealed
-            .get(&place)
-            .filter(|(known, _)| *known == of)
+            .get(&cache_key)
+            .filter(|(known, _)| *known == fingerprint)
             .map(|(_, sealed)| sealed.clone())
     };
     if remembered.is_some() {
@@ -68,24 +68,24 @@ pub async fn seal(
     let Some(private) = secret.and_then(|secret| private_key(&secret).ok()) else {
         return Ok(None);
     };
-    if PublicKey::of_private(&private)
+    if PublicKey::from_private(&private)
         .map(|key| key.record())
         .as_ref()
         != Ok(&record.value)
     {
         return Ok(None);
     }
-    let bound = Bound::key(cluster_id, &key.spec.domain, &key.spec.selector);
+    let bound = SealContext::key(cluster_id, &key.spec.domain, &key.spec.selector);
     // Whatever form the Secret has, older nodes read this one.
     let made = with.seal(bound, private.pem().as_bytes());
     let cache = context.cache::<SealedKeys>();
     let mut sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
-    sealed.insert(place, (of, made.clone()));
+    sealed.insert(cache_key, (fingerprint, made.clone()));
     Ok(Some(made))
 }
 
 /// Forgets what is sent no more.
-pub fn keep(context: &Context, sent: &[&DkimKey]) {
+pub fn prune_cache(context: &Context, sent: &[&DkimKey]) {
     let cache = context.cache::<SealedKeys>();
     let mut sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
     if sealed.len() <= sent.len() {
@@ -93,7 +93,7 @@ pub fn keep(context: &Context, sent: &[&DkimKey]) {
     }
     let names: std::collections::HashSet<String> = sent
         .iter()
-        .filter_map(|key| crate::place(*key).ok())
+        .filter_map(|key| crate::namespace_and_name(*key).ok())
         .map(|(namespace, name)| format!("{namespace}/{name}"))
         .collect();
     sealed.retain(|name, _| names.contains(name));

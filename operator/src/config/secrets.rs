@@ -18,7 +18,7 @@ const TEXT_BYTES_MAX: usize = 8192;
 
 /// What a Secret gives.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found<T> {
+pub enum SecretValue<T> {
     /// What is needed.
     Good(T),
     /// Nothing, although it may be there: why, and what it gave before, as far as that is known. What nodes have of it stays.
@@ -27,84 +27,84 @@ pub enum Found<T> {
     Gone(String),
 }
 
-impl<T> Found<T> {
+impl<T> SecretValue<T> {
     /// What nodes are to have.
     pub fn value(&self) -> Option<&T> {
         match self {
-            Found::Good(value) => Some(value),
-            Found::Unreadable(_, former) => former.as_ref(),
-            Found::Gone(_) => None,
+            SecretValue::Good(value) => Some(value),
+            SecretValue::Unreadable(_, former) => former.as_ref(),
+            SecretValue::Gone(_) => None,
         }
     }
 
     /// What is wrong, for people.
     pub fn fault(&self) -> Option<&str> {
         match self {
-            Found::Good(_) => None,
-            Found::Unreadable(text, _) | Found::Gone(text) => Some(text),
+            SecretValue::Good(_) => None,
+            SecretValue::Unreadable(text, _) | SecretValue::Gone(text) => Some(text),
         }
     }
 }
 
 /// What was made of a Secret, kept until it changes.
 #[derive(Clone, Debug)]
-pub struct Made<T> {
+pub struct CachedSecret<T> {
     /// What it was made of beside the Secret's contents.
-    of: String,
+    inputs: String,
     /// The Secret's version.
     version: Option<String>,
     /// The API server gave it, or said that it is not there.
     answered: bool,
     /// What it came to.
-    pub found: Found<T>,
+    pub found: SecretValue<T>,
 }
 
 /// What was made of Secrets, by cluster, and there by who names them. What a cluster declares no more is forgotten.
 #[derive(Debug)]
-pub struct Results<T>(Mutex<HashMap<String, HashMap<String, Made<T>>>>);
+pub struct SecretCache<T>(Mutex<HashMap<String, HashMap<String, CachedSecret<T>>>>);
 
-impl<T> Default for Results<T> {
-    fn default() -> Results<T> {
-        Results(Mutex::default())
+impl<T> Default for SecretCache<T> {
+    fn default() -> SecretCache<T> {
+        SecretCache(Mutex::default())
     }
 }
 
-impl<T> Results<T> {
+impl<T> SecretCache<T> {
     /// Takes out what is known for a cluster.
-    pub fn take(&self, cluster: &str) -> HashMap<String, Made<T>> {
+    pub fn take(&self, cluster: &str) -> HashMap<String, CachedSecret<T>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.remove(cluster).unwrap_or_default()
     }
 
     /// Keeps what is known for a cluster.
-    pub fn keep(&self, cluster: &str, known: HashMap<String, Made<T>>) {
+    pub fn store(&self, cluster: &str, known: HashMap<String, CachedSecret<T>>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.insert(cluster.to_owned(), known);
     }
 }
 
 /// A Secret that is named, and what is made of it.
-pub struct Wanted<'a> {
+pub struct SecretRequest<'a> {
     /// Its namespace.
     pub namespace: &'a str,
     /// Its name.
     pub secret: &'a str,
     /// With another text here the former result is of no use.
-    pub of: String,
+    pub inputs: String,
 }
 
 /// Gives what was made of a Secret before, or reads it and makes it anew. `make` may take milliseconds of CPU.
 pub async fn made<T: Clone + Send + 'static>(
     context: &Context,
-    former: Option<Made<T>>,
-    wanted: Wanted<'_>,
+    former: Option<CachedSecret<T>>,
+    wanted: SecretRequest<'_>,
     make: impl FnOnce(&Secret) -> Result<T, String> + Send + 'static,
-) -> Made<T> {
+) -> CachedSecret<T> {
     let place = (wanted.namespace.to_owned(), wanted.secret.to_owned());
     let read = former.as_ref().and_then(|made| made.version.as_deref());
     let is_current = context.index.secrets.is_current(place, read);
     let before = match former {
-        Some(made) if is_current && made.answered && made.of == wanted.of => return made,
+        Some(made) if is_current && made.answered && made.inputs == wanted.inputs => return made,
         Some(made) => made.found.value().cloned(),
         None => None,
     };
@@ -116,25 +116,25 @@ pub async fn made<T: Clone + Send + 'static>(
             let version = secret.resource_version();
             let made = tokio::task::spawn_blocking(move || make(&secret)).await;
             let found = match made.unwrap_or_else(|error| Err(error.to_string())) {
-                Ok(value) => Found::Good(value),
+                Ok(value) => SecretValue::Good(value),
                 Err(fault) => {
                     let text = format!("the Secret {} {fault}", wanted.secret);
-                    Found::Unreadable(text, before)
+                    SecretValue::Unreadable(text, before)
                 }
             };
             (version, found)
         }
         Ok(None) => {
             let text = format!("there is no Secret {} in this namespace", wanted.secret);
-            (None, Found::Gone(text))
+            (None, SecretValue::Gone(text))
         }
         Err(error) => {
             let text = format!("the Secret {} cannot be read: {error}", wanted.secret);
-            (None, Found::Unreadable(text, before))
+            (None, SecretValue::Unreadable(text, before))
         }
     };
-    Made {
-        of: wanted.of,
+    CachedSecret {
+        inputs: wanted.inputs,
         version,
         answered,
         found,
@@ -147,13 +147,13 @@ pub async fn made<T: Clone + Send + 'static>(
 /// What is wrong with it, for people; the text itself is not quoted.
 pub fn text(secret: &Secret, key: &str) -> Result<Option<String>, String> {
     let data = secret.data.as_ref();
-    let Some(octets) = data.and_then(|data| data.get(key)) else {
+    let Some(bytes) = data.and_then(|data| data.get(key)) else {
         return Ok(None);
     };
-    if octets.0.len() > TEXT_BYTES_MAX {
+    if bytes.0.len() > TEXT_BYTES_MAX {
         return Err(format!("has a `{key}` of more than {TEXT_BYTES_MAX} bytes"));
     }
-    let text = std::str::from_utf8(&octets.0)
+    let text = std::str::from_utf8(&bytes.0)
         .map_err(|_| format!("has a `{key}` that is no text in UTF-8"))?;
     let text = text.trim_matches(['\r', '\n', '\u{feff}']);
     match text {
@@ -172,17 +172,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_taken_without_the_end_of_its_line_and_a_fault_does_not_quote_it() {
-        let of = |octets: &[u8]| Secret {
-            data: Some([("password".to_owned(), ByteString(octets.into()))].into()),
+    fn text_trims_line_breaks_and_errors_do_not_quote_it() {
+        let of = |bytes: &[u8]| Secret {
+            data: Some([("password".to_owned(), ByteString(bytes.into()))].into()),
             ..Secret::default()
         };
-        for (octets, found) in [
+        for (bytes, found) in [
             ("hunter2", "hunter2"),
             ("hunter2\r\n", "hunter2"),
             (" a b\n\n", " a b"),
         ] {
-            let read = text(&of(octets.as_bytes()), "password");
+            let read = text(&of(bytes.as_bytes()), "password");
             assert_eq!(read, Ok(Some(found.to_owned())));
         }
         assert_eq!(text(&of(b"x"), "username"), Ok(None));

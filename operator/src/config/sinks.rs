@@ -10,15 +10,15 @@ use resource::{Document, DocumentKey, DocumentKind, EventSink, SinkSecrets, enco
 use serde_json::json;
 
 use super::compile::{self, Compiled};
-use super::logins::{Naming, Reader};
-use super::named_cluster;
+use super::logins::{SecretReader, SecretReferences};
 use super::progress::Progress;
-use super::secrets::{Found, Made, Results, Wanted, made};
-use super::status::{self, Sent};
-use crate::conditions::{Conditions, Reason, find, says};
+use super::resolve_cluster_ref;
+use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, made};
+use super::status::{self, DocumentRollout};
+use crate::conditions::{Conditions, Reason, find, has_message};
 use crate::context::Context;
 use crate::error::Error;
-use crate::place;
+use crate::namespace_and_name;
 
 const CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 const IN_EFFECT: &str = "in effect at every ready delivery node";
@@ -27,13 +27,13 @@ const NO_SEAL: &str =
 
 /// The sealed Secrets of sinks, kept until they change.
 #[derive(Default)]
-struct Cache(Results<Document>);
+struct SinkSecretCache(SecretCache<Document>);
 
 /// What became of a sink.
 pub struct Verdict {
     sink: Arc<EventSink>,
     /// What its Secret gave, or why the sink is refused.
-    secret: Result<Found<Document>, (Reason, String)>,
+    secret: Result<SecretValue<Document>, (Reason, String)>,
 }
 
 /// The sinks that name a cluster, oldest first: a new one must not push an old one over the limit.
@@ -41,7 +41,7 @@ pub fn declared(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<Ev
     let mut found = context.index.sinks.state();
     found.retain(|sink| {
         sink.metadata.deletion_timestamp.is_none()
-            && named_cluster(&sink.spec.cluster_ref, sink.namespace())
+            && resolve_cluster_ref(&sink.spec.cluster_ref, sink.namespace())
                 == (namespace.into(), cluster.into())
     });
     found.sort_by_key(|sink| {
@@ -56,17 +56,17 @@ pub fn declared(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<Ev
 /// Adds the documents of accepted sinks. The Secret of a refused sink is not read.
 pub async fn add(
     context: &Context,
-    reader: &Reader<'_>,
-    naming: &Naming<'_>,
+    reader: &SecretReader<'_>,
+    naming: &SecretReferences<'_>,
     sinks: Vec<Arc<EventSink>>,
     compiled: &mut Compiled,
 ) -> Vec<Verdict> {
-    let cache = context.cache::<Cache>();
+    let cache = context.cache::<SinkSecretCache>();
     let (mut before, mut known) = (cache.0.take(reader.cluster), HashMap::new());
     let mut counts: HashMap<String, usize> = HashMap::new();
     let mut verdicts = Vec::new();
     for sink in sinks {
-        let (namespace, name) = place(&*sink).unwrap_or_default();
+        let (namespace, name) = namespace_and_name(&*sink).unwrap_or_default();
         let key = SinkSecrets::key(namespace, name);
         let earlier = counts.entry(namespace.to_owned()).or_default();
         match judge(naming, &sink, *earlier) {
@@ -83,27 +83,27 @@ pub async fn add(
         let former = before.remove(&key.to_string());
         let sealed = seal(context, reader, &key, &sink.spec.secret_name, former).await;
         let found = sealed.as_ref().map_or_else(
-            || Found::Unreadable(NO_SEAL.into(), None),
+            || SecretValue::Unreadable(NO_SEAL.into(), None),
             |sealed| sealed.found.clone(),
         );
         known.extend(sealed.map(|sealed| (key.to_string(), sealed)));
         compiled.documents.extend(found.value().cloned());
-        if matches!(found, Found::Unreadable(_, None)) {
+        if matches!(found, SecretValue::Unreadable(_, None)) {
             compiled.kept.insert(key.to_string());
         }
-        compiled.lacks_seal |= reader.with.is_none();
+        compiled.lacks_sealing_key |= reader.sealing_key.is_none();
         verdicts.push(Verdict {
             sink,
             secret: Ok(found),
         });
     }
-    cache.0.keep(reader.cluster, known);
+    cache.0.store(reader.cluster, known);
     compiled.documents.sort_by(|a, b| a.key.cmp(&b.key));
     verdicts
 }
 
 fn judge(
-    naming: &Naming<'_>,
+    naming: &SecretReferences<'_>,
     sink: &EventSink,
     earlier: usize,
 ) -> Result<Document, (Reason, String)> {
@@ -118,22 +118,26 @@ fn judge(
         return Err((Reason::NamespaceNotAllowed, text.into()));
     }
     let document = encode::event_sink(of, &sink.spec, naming.home.namespace, earlier);
-    document.map_err(|faults| (Reason::Invalid, compile::told(&faults)))
+    document.map_err(|faults| (Reason::Invalid, compile::join_faults(&faults)))
 }
 
 /// `None`: there is nothing to seal with.
 async fn seal(
     context: &Context,
-    reader: &Reader<'_>,
+    reader: &SecretReader<'_>,
     key: &DocumentKey,
     secret: &str,
-    former: Option<Made<Document>>,
-) -> Option<Made<Document>> {
-    let (with, id, own) = (reader.with?.clone(), *reader.cluster_id?, key.clone());
-    let wanted = Wanted {
+    former: Option<CachedSecret<Document>>,
+) -> Option<CachedSecret<Document>> {
+    let (with, id, own) = (
+        reader.sealing_key?.clone(),
+        *reader.cluster_id?,
+        key.clone(),
+    );
+    let wanted = SecretRequest {
         namespace: &key.namespace,
         secret,
-        of: format!("{secret} {} {id:?}", with.id()),
+        inputs: format!("{secret} {} {id:?}", with.id()),
     };
     let make = move |secret: &Secret| {
         let data = |name: &str| Some(&*secret.data.as_ref()?.get(name)?.0);
@@ -143,10 +147,10 @@ async fn seal(
 }
 
 /// Writes a sink's status, and returns whether nodes are waited for. `sent` tells how far a document is.
-pub async fn tell(
+pub async fn write_status(
     context: &Context,
     verdict: &Verdict,
-    sent: &impl Fn(&str) -> Result<Sent, String>,
+    sent: &impl Fn(&str) -> Result<DocumentRollout, String>,
 ) -> Result<bool, Error> {
     let sink = &*verdict.sink;
     let before = sink.status.clone().unwrap_or_default();
@@ -154,7 +158,7 @@ pub async fn tell(
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
     let (revision, waits) = match &verdict.secret {
         Err((reason, text)) => {
-            if find(&before.conditions, "Accepted").is_none_or(|old| !says(old, text)) {
+            if find(&before.conditions, "Accepted").is_none_or(|old| !has_message(old, text)) {
                 context.warn(sink, &reason.text(), text.clone()).await;
             }
             for condition in CONDITIONS {
@@ -169,7 +173,7 @@ pub async fn tell(
                 Reason::AsDeclared,
                 "the cluster accepts this sink",
             );
-            let (namespace, name) = place(sink)?;
+            let (namespace, name) = namespace_and_name(sink)?;
             let mut both =
                 sent(&DocumentKey::new(DocumentKind::EventSink, namespace, name).to_string());
             match (
@@ -187,7 +191,7 @@ pub async fn tell(
                 _ => {}
             }
             let (old, known) = (&before.conditions, before.programmed_revision);
-            let outcome = status::programmed(&mut conditions, old, known, &both, IN_EFFECT);
+            let outcome = status::set_programmed(&mut conditions, old, known, &both, IN_EFFECT);
             let (reason, text) = match secret.fault() {
                 _ if sink.spec.suspended && conditions.is("Programmed") => {
                     (Reason::Suspended, "the sink is suspended")

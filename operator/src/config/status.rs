@@ -12,38 +12,38 @@ use serde_json::{Value, json};
 
 use super::accounts::Verdict;
 use super::progress::Progress;
-use crate::conditions::{Conditions, Reason, find, is_true, says};
+use crate::conditions::{Conditions, Reason, find, has_message, is_true};
 use crate::context::Context;
 use crate::error::Error;
-use crate::place;
+use crate::namespace_and_name;
 use crate::ssa::{self, Controller};
 
 /// What a RelayDomain's status speaks of, as far as this controller writes it.
-const DOMAIN: [&str; 3] = ["Ready", "Accepted", "Programmed"];
+const DOMAIN_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 /// What a SubmissionAccount's status speaks of.
-const ACCOUNT: [&str; 3] = ["Ready", "Accepted", "Programmed"];
+const ACCOUNT_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 /// What the status of a RelayDomain or a DeliveryPool speaks of while it names Secrets.
 const CREDENTIALS: &str = "CredentialsReady";
 /// What a DkimKey's status speaks of, as far as this controller writes it.
-const KEY: [&str; 1] = ["Programmed"];
+const KEY_CONDITIONS: [&str; 1] = ["Programmed"];
 /// What a pool's status speaks of, as far as this controller writes it.
-const POOL: [&str; 1] = ["Programmed"];
+const POOL_CONDITIONS: [&str; 1] = ["Programmed"];
 /// What a RelayCluster's status speaks of, as far as this controller writes it.
-const CLUSTER: [&str; 2] = ["ConfigSynced", "Programmed"];
+const CLUSTER_CONDITIONS: [&str; 2] = ["ConfigSynced", "Programmed"];
 
 /// A document at the nodes.
 #[derive(Clone, Debug)]
-pub struct Sent {
+pub struct DocumentRollout {
     /// That brought it.
     pub revision: u64,
     /// How far it is.
     pub progress: Progress,
 }
 
-impl Sent {
+impl DocumentRollout {
     /// A document whose present version the queue does not hold. No change has the revision 0.
-    pub fn not_written(progress: Progress) -> Sent {
-        Sent {
+    pub fn not_written(progress: Progress) -> DocumentRollout {
+        DocumentRollout {
             revision: 0,
             progress,
         }
@@ -51,15 +51,15 @@ impl Sent {
 }
 
 /// What holds of the Secrets with logins and CA bundles; `None`: none is named.
-pub type Secrets = Option<Result<(), String>>;
+pub type SecretsStatus = Option<Result<(), String>>;
 
 /// Writes what became of a domain; says whether nodes are waited for. `sent`: `Err` says why nothing could be written to the
 /// queue.
-pub async fn tell_domain(
+pub async fn write_domain_status(
     context: &Context,
     domain: &RelayDomain,
-    verdict: Result<&Result<Sent, String>, &Refusal>,
-    secrets: &Secrets,
+    verdict: Result<&Result<DocumentRollout, String>, &Refusal>,
+    secrets: &SecretsStatus,
 ) -> Result<bool, Error> {
     let before = domain.status.clone().unwrap_or_default();
     let generation = domain.metadata.generation;
@@ -74,20 +74,20 @@ pub async fn tell_domain(
                 Reason::AsDeclared,
                 "the cluster relays for this domain",
             );
-            (revision, waits) = programmed(
+            (revision, waits) = set_programmed(
                 &mut conditions,
                 &before.conditions,
                 revision,
                 sent,
                 IN_EFFECT,
             );
-            say_secrets(&mut conditions, secrets);
-            ready(domain, &before.conditions, &mut conditions);
+            set_credentials_ready(&mut conditions, secrets);
+            set_domain_ready(domain, &before.conditions, &mut conditions);
         }
         Err(refusal) => {
             let (reason, text) = (reason(refusal), refusal.to_string());
             let mut old = before.conditions.iter();
-            if !old.any(|old| old.type_ == "Accepted" && says(old, &text)) {
+            if !old.any(|old| old.type_ == "Accepted" && has_message(old, &text)) {
                 // By its own reason: of two events with the same one within minutes only the first one's text is kept.
                 context.warn(domain, &reason.text(), text.clone()).await;
             }
@@ -99,19 +99,19 @@ pub async fn tell_domain(
     }
     let status = json!({
         "observedGeneration": generation,
-        "conditions": conditions.finish(&DOMAIN),
+        "conditions": conditions.finish(&DOMAIN_CONDITIONS),
         "inbound": domain.spec.inbound.is_some(),
         "outbound": domain.spec.outbound.is_some(),
         "programmedRevision": revision,
     });
-    let mine = json!({
+    let current = json!({
         "observedGeneration": before.observed_generation,
-        "conditions": own(&before.conditions, &with_secrets(&DOMAIN)),
+        "conditions": own(&before.conditions, &with_secrets(&DOMAIN_CONDITIONS)),
         "inbound": before.inbound,
         "outbound": before.outbound,
         "programmedRevision": before.programmed_revision,
     });
-    write(context, domain, mine, status).await?;
+    write(context, domain, current, status).await?;
     Ok(waits)
 }
 
@@ -119,23 +119,23 @@ const IN_EFFECT: &str = "in effect at every ready edge and delivery node";
 const AT_EDGES: &str = "in effect at every ready edge node";
 
 /// Says how far a document is. Gives the revision that brought it, and whether nodes are waited for.
-pub fn programmed(
+pub fn set_programmed(
     conditions: &mut Conditions<'_>,
     before: &[Condition],
     revision: Option<i64>,
-    sent: &Result<Sent, String>,
+    sent: &Result<DocumentRollout, String>,
     done: &str,
 ) -> (Option<i64>, bool) {
-    let said = find(before, "Programmed")
+    let was_programmed = find(before, "Programmed")
         .filter(|old| old.observed_generation == conditions.generation())
         .is_some_and(|_| is_true(before, "Programmed"));
     let (mut revision, mut waits) = (revision, false);
     match sent {
         // Written once a generation: a node that comes later is ready when it has everything.
-        Ok(sent) if said && revision == i64::try_from(sent.revision).ok() => {
+        Ok(sent) if was_programmed && revision == i64::try_from(sent.revision).ok() => {
             conditions.set("Programmed", true, Reason::AsDeclared, done);
         }
-        Err(_) if said => conditions.set("Programmed", true, Reason::AsDeclared, done),
+        Err(_) if was_programmed => conditions.set("Programmed", true, Reason::AsDeclared, done),
         Ok(sent) => match &sent.progress {
             Progress::Done => {
                 revision = i64::try_from(sent.revision).ok();
@@ -157,7 +157,7 @@ pub fn programmed(
     (revision, waits)
 }
 
-fn say_secrets(conditions: &mut Conditions<'_>, secrets: &Secrets) {
+fn set_credentials_ready(conditions: &mut Conditions<'_>, secrets: &SecretsStatus) {
     const GOOD: &str = "all Secrets with logins and CA certificates can be used";
     match secrets {
         None => {}
@@ -172,7 +172,7 @@ fn with_secrets<const N: usize>(types: &[&'static str; N]) -> Vec<&'static str> 
 }
 
 /// Ready: accepted, in effect, and signed where mail would else wait.
-fn ready(domain: &RelayDomain, before: &[Condition], conditions: &mut Conditions<'_>) {
+fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut Conditions<'_>) {
     let outbound = domain.spec.outbound.as_ref();
     let defers =
         outbound.is_some_and(|outbound| outbound.dkim.on_missing_key == OnMissingKey::Defer);
@@ -200,11 +200,11 @@ fn ready(domain: &RelayDomain, before: &[Condition], conditions: &mut Conditions
 }
 
 /// Writes what became of an account; says whether nodes are waited for. `sent`: how far its document is, `None` while there is none.
-pub async fn tell_account(
+pub async fn write_account_status(
     context: &Context,
     account: &SubmissionAccount,
     verdict: &Verdict,
-    sent: Option<&Result<Sent, String>>,
+    sent: Option<&Result<DocumentRollout, String>>,
 ) -> Result<bool, Error> {
     let before = account.status.clone().unwrap_or_default();
     let generation = account.metadata.generation;
@@ -215,7 +215,7 @@ pub async fn tell_account(
         (None, Some(sent)) => {
             conditions.set("Accepted", true, Reason::AsDeclared, text);
             let (old, known) = (&before.conditions, before.programmed_revision);
-            (revision, waits) = programmed(&mut conditions, old, known, sent, AT_EDGES);
+            (revision, waits) = set_programmed(&mut conditions, old, known, sent, AT_EDGES);
         }
         // Its Secret was never read, so there is nothing to send.
         (None, None) => {
@@ -225,7 +225,7 @@ pub async fn tell_account(
         }
         (Some((reason, text)), _) => {
             let mut old = before.conditions.iter();
-            if !old.any(|old| old.type_ == "Accepted" && says(old, text)) {
+            if !old.any(|old| old.type_ == "Accepted" && has_message(old, text)) {
                 context.warn(account, &reason.text(), text.clone()).await;
             }
             conditions.set("Accepted", false, *reason, text.clone());
@@ -234,11 +234,11 @@ pub async fn tell_account(
         }
     }
     if verdict.refusal.is_none() {
-        account_ready(account.spec.state, verdict, &mut conditions);
+        set_account_ready(account.spec.state, verdict, &mut conditions);
     }
     let status = json!({
         "observedGeneration": generation,
-        "conditions": conditions.finish(&ACCOUNT),
+        "conditions": conditions.finish(&ACCOUNT_CONDITIONS),
         "username": verdict.username,
         "programmedRevision": revision,
     });
@@ -247,7 +247,7 @@ pub async fn tell_account(
 }
 
 /// Sets `Ready` of an accepted account. `Programmed` must be set already.
-fn account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Conditions<'_>) {
+fn set_account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Conditions<'_>) {
     let (reason, text) = match (state, conditions.is("Programmed"), &verdict.fault) {
         (AccountState::Suspended, true, _) => {
             (Reason::Suspended, "nobody can log in: state is Suspended")
@@ -267,10 +267,10 @@ fn account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Condit
 }
 
 /// Writes whether delivery nodes have a signing key; says whether they are waited for.
-pub async fn tell_key(
+pub async fn write_key_status(
     context: &Context,
     key: &DkimKey,
-    sent: Option<&Result<Sent, String>>,
+    sent: Option<&Result<DocumentRollout, String>>,
 ) -> Result<bool, Error> {
     let before = key.status.clone().unwrap_or_default();
     let mut conditions = Conditions::new(
@@ -312,19 +312,19 @@ pub async fn tell_key(
         Some(Err(_)) => return Ok(true),
     }
     let status = json!({
-        "conditions": conditions.finish(&KEY),
+        "conditions": conditions.finish(&KEY_CONDITIONS),
         "programmedRevision": revision,
     });
-    let mine = json!({
-        "conditions": own(&before.conditions, &KEY),
+    let current = json!({
+        "conditions": own(&before.conditions, &KEY_CONDITIONS),
         "programmedRevision": before.programmed_revision,
     });
-    write(context, key, mine, status).await?;
+    write(context, key, current, status).await?;
     Ok(waits)
 }
 
 /// Writes how far the cluster's configuration is.
-pub async fn tell_cluster(
+pub async fn write_cluster_status(
     context: &Context,
     cluster: &RelayCluster,
     cluster_id: Option<&str>,
@@ -359,27 +359,27 @@ pub async fn tell_cluster(
         }
     }
     let status = json!({
-        "conditions": conditions.finish(&CLUSTER),
+        "conditions": conditions.finish(&CLUSTER_CONDITIONS),
         "clusterID": cluster_id,
         "configRevision": revision,
         "nodes": nodes,
     });
-    let mine = json!({
-        "conditions": own(&before.conditions, &CLUSTER),
+    let current = json!({
+        "conditions": own(&before.conditions, &CLUSTER_CONDITIONS),
         "clusterID": before.cluster_id,
         "configRevision": before.config_revision,
         "nodes": before.nodes,
     });
-    write(context, cluster, mine, status).await
+    write(context, cluster, current, status).await
 }
 
 /// Writes whether the nodes of an edge or delivery pool have what is declared of their cluster, and the logins at its smart hosts.
-pub async fn tell_pool<K>(
+pub async fn write_pool_status<K>(
     context: &Context,
     pool: &K,
     before: &[Condition],
     progress: Progress,
-    secrets: &Secrets,
+    secrets: &SecretsStatus,
 ) -> Result<bool, Error>
 where
     K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
@@ -398,10 +398,10 @@ where
         Progress::Waits(text) => conditions.set("Programmed", false, Reason::NotAcknowledged, text),
         Progress::Rejected(text) => conditions.set("Programmed", false, Reason::Rejected, text),
     }
-    say_secrets(&mut conditions, secrets);
-    let status = json!({"conditions": conditions.finish(&POOL)});
-    let mine = json!({"conditions": own(before, &with_secrets(&POOL))});
-    write(context, pool, mine, status).await?;
+    set_credentials_ready(&mut conditions, secrets);
+    let status = json!({"conditions": conditions.finish(&POOL_CONDITIONS)});
+    let current = json!({"conditions": own(before, &with_secrets(&POOL_CONDITIONS))});
+    write(context, pool, current, status).await?;
     Ok(waits)
 }
 
@@ -409,7 +409,7 @@ where
 pub async fn write<K>(
     context: &Context,
     object: &K,
-    mine: Value,
+    current: Value,
     status: Value,
 ) -> Result<(), Error>
 where
@@ -419,10 +419,10 @@ where
         + std::fmt::Debug,
 {
     let status = ssa::without_nulls(status);
-    if ssa::without_nulls(mine) == status {
+    if ssa::without_nulls(current) == status {
         return Ok(());
     }
-    let (namespace, _) = place(object)?;
+    let (namespace, _) = namespace_and_name(object)?;
     let api: Api<K> = Api::namespaced(context.client.clone(), namespace);
     Ok(ssa::apply_status(&api, Controller::Config, &object.name_any(), &status).await?)
 }

@@ -3,19 +3,19 @@
 use super::*;
 
 /// The reason of `Ready` for an account that was in effect at revision 5 of generation 1.
-fn ready(state: AccountState, generation: i64, sent: Result<Sent, String>) -> String {
+fn ready(state: AccountState, generation: i64, sent: Result<DocumentRollout, String>) -> String {
     let mut before = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
     before.set("Programmed", true, Reason::AsDeclared, AT_EDGES);
     let before = before.finish(&[]);
     let mut conditions = Conditions::new(&before, Some(generation), Timestamp::UNIX_EPOCH);
-    programmed(&mut conditions, &before, Some(5), &sent, AT_EDGES);
+    set_programmed(&mut conditions, &before, Some(5), &sent, AT_EDGES);
     let verdict = Verdict {
         username: "web".into(),
         refusal: None,
         fault: None,
         document: None,
     };
-    account_ready(state, &verdict, &mut conditions);
+    set_account_ready(state, &verdict, &mut conditions);
     find(&conditions.finish(&[]), "Ready")
         .unwrap()
         .reason
@@ -25,7 +25,7 @@ fn ready(state: AccountState, generation: i64, sent: Result<Sent, String>) -> St
 #[test]
 fn an_account_is_suspended_only_when_every_edge_has_confirmed_it() {
     let sent = |progress| {
-        Ok(Sent {
+        Ok(DocumentRollout {
             revision: 6,
             progress,
         })
@@ -41,9 +41,11 @@ fn an_account_is_suspended_only_when_every_edge_has_confirmed_it() {
 }
 
 #[test]
-fn a_new_password_that_the_queue_lacks_ends_ready() {
+fn unwritten_password_change_clears_ready() {
     let unchanged = Err("no answer".to_owned());
     assert_eq!(ready(AccountState::Active, 1, unchanged), "AsDeclared");
-    let changed = Ok(Sent::not_written(Progress::Waits("no answer".into())));
+    let changed = Ok(DocumentRollout::not_written(Progress::Waits(
+        "no answer".into(),
+    )));
     assert_eq!(ready(AccountState::Active, 1, changed), "NotAcknowledged");
 }

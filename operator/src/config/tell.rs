@@ -7,39 +7,39 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use proto::client::ConfigView;
-use resource::seal::SEALING_KEY_OCTETS;
+use resource::seal::SEALING_KEY_BYTES;
 use resource::{
     Audience, DeliveryPool, DkimKey, Document, EdgePool, RelayCluster, RelayDomain, Requirement,
     SubmissionAccount,
 };
 
-use super::WAITS;
+use super::POLL_INTERVALS;
 use super::ca_bundles::{self, CaBundles};
 use super::compile::Compiled;
 use super::logins::{self, Credentials, NamedLogin, SecretName};
 use super::progress::{Nodes, Progress};
-use super::push::Pushed;
+use super::push::PushOutcome;
 use super::quota::OverQuota;
 use super::sinks;
-use super::status::{self, Secrets, Sent};
+use super::status::{self, DocumentRollout, SecretsStatus};
 use crate::conditions::Reason;
 use crate::context::Context;
 use crate::error::Error;
 use crate::names::{self, Component};
-use crate::place;
+use crate::namespace_and_name;
 use crate::pool::build;
-use crate::pool::of_cluster;
+use crate::pool::list_in_cluster;
 use crate::pool::refusal::Refusal;
 use crate::queue_pool::is_ready;
-use crate::queue_pool::leftover::pool_beside;
+use crate::queue_pool::leftover::extra_pool_name;
 
 /// Statuses that are written at once. The API server gives each client a fair share and lets the rest wait.
-const TOLD_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_WRITES: usize = 16;
 
 /// What is said while signing keys stay at the nodes as they are.
 fn no_sealing_key(cluster: &str) -> String {
     format!(
-        "there is no Secret {} with a key of {SEALING_KEY_OCTETS} octets, so signing keys and passwords stay at the nodes as they are, and \
+        "there is no Secret {} with a key of {SEALING_KEY_BYTES} octets, so signing keys and passwords stay at the nodes as they are, and \
          new ones do not reach them; a Secret that is not there is made within seconds: delete one that holds no such key",
         names::seal_secret(cluster)
     )
@@ -52,7 +52,7 @@ async fn ready_pods(
     component: Component,
     queue: &str,
 ) -> Result<Pods, Error> {
-    let (namespace, name) = place(cluster)?;
+    let (namespace, name) = namespace_and_name(cluster)?;
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
     let selected = format!(
         "{}={name},app.kubernetes.io/component={}",
@@ -65,10 +65,10 @@ async fn ready_pods(
         .items;
     // Others hear of another queue's configuration.
     let address = names::queue_service(queue, namespace);
-    let told = |pod: &Pod| pod.spec.as_ref().and_then(build::queue_of) == Some(&*address);
-    let ready = pods
-        .iter()
-        .filter(|pod| is_ready(pod) && pod.metadata.deletion_timestamp.is_none() && told(pod));
+    let uses_queue = |pod: &Pod| pod.spec.as_ref().and_then(build::queue_of) == Some(&*address);
+    let ready = pods.iter().filter(|pod| {
+        is_ready(pod) && pod.metadata.deletion_timestamp.is_none() && uses_queue(pod)
+    });
     let pool = |pod: &Pod| pod.labels().get(names::POOL).cloned().unwrap_or_default();
     Ok(ready.map(|pod| (pod.name_any(), pool(pod))).collect())
 }
@@ -77,9 +77,9 @@ async fn ready_pods(
 ///
 /// A failed write does not stop the others. They belong to other tenants, whose DKIM keys do not
 /// sign until their status is written.
-async fn at_once(tellings: Vec<impl Future<Output = Result<bool, Error>>>) -> bool {
-    let told = stream::iter(tellings).buffer_unordered(TOLD_AT_ONCE);
-    let outcomes: Vec<Result<bool, Error>> = told.collect().await;
+async fn write_concurrently(writes: Vec<impl Future<Output = Result<bool, Error>>>) -> bool {
+    let results = stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES);
+    let outcomes: Vec<Result<bool, Error>> = results.collect().await;
     let errors: Vec<&Error> = outcomes
         .iter()
         .filter_map(|one| one.as_ref().err())
@@ -89,7 +89,7 @@ async fn at_once(tellings: Vec<impl Future<Output = Result<bool, Error>>>) -> bo
     }
     outcomes.iter().any(|outcome| match outcome {
         Ok(waits) => *waits,
-        Err(error) => Refusal::of(error).is_none(),
+        Err(error) => Refusal::from_error(error).is_none(),
     })
 }
 
@@ -144,7 +144,11 @@ pub struct StatusWriter<'a> {
 
 impl StatusWriter<'_> {
     /// Tells all of them how far they are; says whether nodes are waited for.
-    pub async fn with(&self, pushed: &Pushed, cluster_id: Option<&str>) -> Result<bool, Error> {
+    pub async fn write_pushed(
+        &self,
+        pushed: &PushOutcome,
+        cluster_id: Option<&str>,
+    ) -> Result<bool, Error> {
         let ready = |component| ready_pods(self.context, self.cluster, component, self.queue);
         let edge = ready(Component::Edge).await?;
         let delivery = ready(Component::Delivery).await?;
@@ -153,12 +157,12 @@ impl StatusWriter<'_> {
         let sent = |key: &str, audience: Audience| {
             let outdated = pushed.outdated.get(key).map(ToString::to_string);
             if let Some(text) = self.over_quota.refusal(key).or(outdated) {
-                return Ok(Sent::not_written(Progress::Rejected(text)));
+                return Ok(DocumentRollout::not_written(Progress::Rejected(text)));
             }
             let revision = pushed.known.revision_of(key);
             let revision = revision.ok_or_else(|| "the queue does not hold it".to_owned())?;
             let progress = nodes.progress(key, revision, audience);
-            Ok(Sent { revision, progress })
+            Ok(DocumentRollout { revision, progress })
         };
         let mut waits = self.domains(|key| sent(key, Audience::All)).await;
         waits |= self
@@ -173,20 +177,20 @@ impl StatusWriter<'_> {
             let sent = document
                 .as_ref()
                 .map(|document| sent(document, Audience::Delivery));
-            async move { status::tell_key(self.context, key, sent.as_ref()).await }
+            async move { status::write_key_status(self.context, key, sent.as_ref()).await }
         });
-        waits |= at_once(of_keys.collect()).await;
-        let (namespace, name) = place(self.cluster)?;
+        waits |= write_concurrently(of_keys.collect()).await;
+        let (namespace, name) = namespace_and_name(self.cluster)?;
         let key = format!("RelayCluster/{namespace}/{name}");
         // While a domain is on its way, which takes milliseconds, pools have no news.
         if let Some(revision) = pushed.known.revision_of(&key)
-            && (!waits || pushed.known.changed.elapsed() > WAITS[0].0)
+            && (!waits || pushed.known.changed.elapsed() > POLL_INTERVALS[0].0)
         {
             let at = |pods: &Pods, pool: &str| {
-                let beside = pool_beside(pool, self.queue);
+                let beside = extra_pool_name(pool, self.queue);
                 let of_pool = pods.iter();
                 let of_pool = of_pool.filter(|(_, its)| **its == *pool || **its == beside);
-                nodes.among(of_pool.map(|(pod, _)| pod), &key, revision)
+                nodes.progress_among(of_pool.map(|(pod, _)| pod), &key, revision)
             };
             let view = ConfigView {
                 nodes: pushed.nodes.clone(),
@@ -199,17 +203,17 @@ impl StatusWriter<'_> {
         let own = sent(&key, Audience::All);
         let progress = own.map_or_else(Progress::Waits, |sent| sent.progress);
         waits |= matches!(progress, Progress::Waits(_)) && nodes.total() > 0;
-        let synced = if self.compiled.lacks_seal {
+        let synced = if self.compiled.lacks_sealing_key {
             Err((Reason::KeyUnreadable, no_sealing_key(name)))
         } else if let Some(node) = pushed.outdated.get(&key) {
             waits = true;
             Err((Reason::Rejected, node.to_string()))
         } else {
-            let with = nodes.with(pushed.revision);
+            let with = nodes.count_at_revision(pushed.revision);
             Ok((pushed.revision, progress, with, nodes.total()))
         };
-        status::tell_cluster(self.context, self.cluster, cluster_id, synced).await?;
-        Ok(waits || self.compiled.lacks_seal)
+        status::write_cluster_status(self.context, self.cluster, cluster_id, synced).await?;
+        Ok(waits || self.compiled.lacks_sealing_key)
     }
 
     /// Tells each pool whether its nodes have the cluster's document; says whether nodes are waited for.
@@ -219,17 +223,18 @@ impl StatusWriter<'_> {
         edge: impl Fn(&str) -> Progress,
         delivery: impl Fn(&str) -> Progress,
     ) -> Result<bool, Error> {
-        let (namespace, cluster) = place(self.cluster)?;
-        let edges = of_cluster(self.context, namespace, |pool: &EdgePool| {
+        let (namespace, cluster) = namespace_and_name(self.cluster)?;
+        let edges = list_in_cluster(self.context, namespace, |pool: &EdgePool| {
             pool.spec.cluster_ref.name == cluster
         });
         let mut waits = false;
         for pool in edges.await?.iter().filter(|pool| pool.spec.replicas > 0) {
             let before = pool.status.clone().unwrap_or_default().conditions;
             let progress = edge(&pool.name_any());
-            waits |= status::tell_pool(self.context, pool, &before, progress, &None).await?;
+            waits |=
+                status::write_pool_status(self.context, pool, &before, progress, &None).await?;
         }
-        let deliveries = of_cluster(self.context, namespace, |pool: &DeliveryPool| {
+        let deliveries = list_in_cluster(self.context, namespace, |pool: &DeliveryPool| {
             pool.spec.cluster_ref.name == cluster
         });
         for pool in deliveries
@@ -238,20 +243,21 @@ impl StatusWriter<'_> {
             .filter(|pool| pool.spec.replicas > 0)
         {
             let before = pool.status.clone().unwrap_or_default().conditions;
-            let needs = Requirement::of_pool(&pool.spec);
+            let needs = Requirement::for_pool(&pool.spec);
             let progress = match needs.map(|one| view.check_setting(&one.field, one.feature_level))
             {
                 Some(Err(node)) => Progress::Rejected(node.to_string()),
                 _ => delivery(&pool.name_any()),
             };
             let secrets = self.secrets(logins::of_pool(pool), &ca_bundles::of_pool(pool));
-            waits |= status::tell_pool(self.context, pool, &before, progress, &secrets).await?;
+            waits |=
+                status::write_pool_status(self.context, pool, &before, progress, &secrets).await?;
         }
         Ok(waits)
     }
 
     /// Tells every domain what was answered, or how far its document is; says whether nodes are waited for.
-    async fn domains(&self, sent: impl Fn(&str) -> Result<Sent, String>) -> bool {
+    async fn domains(&self, sent: impl Fn(&str) -> Result<DocumentRollout, String>) -> bool {
         let domains = self.domains.iter().zip(&self.compiled.verdicts);
         let domains = domains.map(|(domain, verdict)| {
             let verdict = verdict.as_ref().map(|key| sent(key));
@@ -259,29 +265,34 @@ impl StatusWriter<'_> {
                 let verdict = verdict.as_ref().map_err(|refusal| *refusal);
                 let secrets =
                     self.secrets(logins::of_domain(domain), &ca_bundles::of_domain(domain));
-                status::tell_domain(self.context, domain, verdict, &secrets).await
+                status::write_domain_status(self.context, domain, verdict, &secrets).await
             }
         });
-        at_once(domains.collect()).await
+        write_concurrently(domains.collect()).await
     }
 
     /// Tells every sink the same.
-    async fn sinks(&self, sent: impl Fn(&str) -> Result<Sent, String>) -> bool {
-        let mut tellings = Vec::new();
+    async fn sinks(&self, sent: impl Fn(&str) -> Result<DocumentRollout, String>) -> bool {
+        let mut writes = Vec::new();
         for verdict in self.sinks {
-            tellings.push(sinks::tell(self.context, verdict, &sent));
+            writes.push(sinks::write_status(self.context, verdict, &sent));
         }
-        at_once(tellings).await
+        write_concurrently(writes).await
     }
 
     /// Tells every account the same.
-    async fn accounts(&self, sent: impl Fn(&str) -> Option<Result<Sent, String>>) -> bool {
+    async fn accounts(
+        &self,
+        sent: impl Fn(&str) -> Option<Result<DocumentRollout, String>>,
+    ) -> bool {
         let accounts = self.accounts.iter().zip(&self.compiled.accounts);
         let accounts = accounts.map(|(account, verdict)| {
             let sent = verdict.document.as_deref().and_then(&sent);
-            async move { status::tell_account(self.context, account, verdict, sent.as_ref()).await }
+            async move {
+                status::write_account_status(self.context, account, verdict, sent.as_ref()).await
+            }
         });
-        at_once(accounts.collect()).await
+        write_concurrently(accounts.collect()).await
     }
 
     /// What is wrong with the Secrets of these logins and CA bundles; `None`: there are none.
@@ -289,7 +300,7 @@ impl StatusWriter<'_> {
         &self,
         named: impl Iterator<Item = NamedLogin<'b>>,
         bundles: &[SecretName],
-    ) -> Secrets {
+    ) -> SecretsStatus {
         let mut named = named.peekable();
         if named.peek().is_none() && bundles.is_empty() {
             return None;
@@ -311,7 +322,7 @@ impl StatusWriter<'_> {
     }
 
     /// The queue does not take it, and this is why. `written` are the documents that it took last.
-    pub async fn without(
+    pub async fn write_push_failed(
         &self,
         text: &str,
         cluster_id: Option<&str>,
@@ -320,7 +331,9 @@ impl StatusWriter<'_> {
         let changed = changed(written, &self.compiled.documents);
         let sent = |key: &str| {
             if changed.contains(key) {
-                Ok(Sent::not_written(Progress::Waits(text.to_owned())))
+                Ok(DocumentRollout::not_written(Progress::Waits(
+                    text.to_owned(),
+                )))
             } else {
                 Err(text.to_owned())
             }
@@ -329,7 +342,7 @@ impl StatusWriter<'_> {
         self.accounts(|key| Some(sent(key))).await;
         self.sinks(sent).await;
         let fault = Err((Reason::QueueUnreachable, text.to_owned()));
-        status::tell_cluster(self.context, self.cluster, cluster_id, fault).await
+        status::write_cluster_status(self.context, self.cluster, cluster_id, fault).await
     }
 }
 
@@ -354,13 +367,16 @@ mod tests {
                 written.fetch_add(1, Ordering::Relaxed);
                 Ok(false)
             };
-            assert_eq!(at_once((0..100).map(write).collect()).await, retries_soon);
+            assert_eq!(
+                write_concurrently((0..100).map(write).collect()).await,
+                retries_soon
+            );
             assert_eq!(written.load(Ordering::Relaxed), 99);
         }
     }
 
     #[test]
-    fn a_document_with_a_new_body_is_pending_although_its_generation_is_the_same() {
+    fn changed_body_with_same_generation_is_pending() {
         let written = documents("shop", 2, 1);
         let mut wanted = written.clone();
         wanted[1].body = "new password".into();

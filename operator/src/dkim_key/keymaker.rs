@@ -17,7 +17,7 @@ use crate::ssa;
 use crate::{lookup, names};
 
 /// What a DkimKey is made for.
-pub struct Order<'a> {
+pub struct KeyOwner<'a> {
     /// The RelayDomain.
     pub domain: &'a RelayDomain,
     /// Its namespace.
@@ -37,32 +37,32 @@ pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, Error> {
 }
 
 /// Makes a key with this selector, and what holds it; or says what stands in the way.
-pub async fn make(
+pub async fn create_key(
     context: &Context,
-    order: &Order<'_>,
+    key_owner: &KeyOwner<'_>,
     algorithm: DkimAlgorithm,
     selector: &str,
 ) -> Result<Result<(), String>, Error> {
-    let name = object_name(order, selector);
-    if let Err(text) = free(context, order, &name, selector).await? {
+    let name = object_name(key_owner, selector);
+    if let Err(text) = check_name_available(context, key_owner, &name, selector).await? {
         return Ok(Err(text));
     }
     let made = tokio::task::spawn_blocking(move || generate(algorithm))
         .await
         .map_err(|error| Error::Internal(error.to_string()))??;
-    let secret: Secret = serde_json::from_value(secret(order, &name, selector, &made.pem()))?;
-    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), order.namespace);
+    let secret: Secret = serde_json::from_value(secret(key_owner, &name, selector, &made.pem()))?;
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     match secrets.create(&PostParams::default(), &secret).await {
         Ok(_) => {}
         // It was made before, and is the key that counts.
         Err(kube::Error::Api(status)) if status.code == 409 => {}
         Err(error) => return Err(error.into()),
     }
-    let object = key(order, algorithm, selector, &name, KeySource::Generated);
-    let made = create(context, order, &object).await?;
+    let object = key(key_owner, algorithm, selector, &name, KeySource::Generated);
+    let made = create(context, key_owner, &object).await?;
     if made.is_ok() {
         let text = format!("the key {selector} ({algorithm:?}) was made; publish its record");
-        context.tell(order.domain, "KeyMade", text).await;
+        context.info(key_owner.domain, "KeyMade", text).await;
     }
     Ok(made)
 }
@@ -70,62 +70,68 @@ pub async fn make(
 /// Makes the DkimKey of a key of a person's own, or says what stands in the way.
 pub async fn import(
     context: &Context,
-    order: &Order<'_>,
+    key_owner: &KeyOwner<'_>,
     algorithm: DkimAlgorithm,
     selector: &str,
     secret: &str,
 ) -> Result<Result<(), String>, Error> {
-    let object = key(order, algorithm, selector, secret, KeySource::Imported);
-    create(context, order, &object).await
+    let object = key(key_owner, algorithm, selector, secret, KeySource::Imported);
+    create(context, key_owner, &object).await
 }
 
 /// Secrets with keys of the domain that have no DkimKey get one. Says whether there were any. One that had a DkimKey under this
 /// very RelayDomain lost it to a person, who meant the key: it goes too.
-pub async fn adopt(context: &Context, order: &Order<'_>, keys: &[DkimKey]) -> Result<bool, Error> {
+pub async fn adopt(
+    context: &Context,
+    key_owner: &KeyOwner<'_>,
+    keys: &[DkimKey],
+) -> Result<bool, Error> {
     // Its DkimKeys may go first, and its Secrets stay.
-    if order.domain.metadata.deletion_timestamp.is_some() {
+    if key_owner.domain.metadata.deletion_timestamp.is_some() {
         return Ok(false);
     }
-    let objects: Api<DkimKey> = Api::namespaced(context.client.clone(), order.namespace);
-    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), order.namespace);
-    let selected = ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, order.name));
+    let objects: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
+    let selected =
+        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, key_owner.name));
     let mut found = false;
     for secret in secrets.list(&selected).await?.items {
         let name = secret.name_any();
         if keys.iter().any(|key| key.spec.secret_name == name) {
             continue;
         }
-        let notes = secret.annotations();
-        let domain = notes.get(names::KEY_DOMAIN);
-        let (Some(selector), Ok(public)) = (notes.get(names::KEY_SELECTOR), public_key(&secret))
+        let annotations = secret.annotations();
+        let domain = annotations.get(names::KEY_DOMAIN);
+        let (Some(selector), Ok(public)) =
+            (annotations.get(names::KEY_SELECTOR), public_key(&secret))
         else {
             continue;
         };
-        if domain != Some(&order.domain.spec.domain) {
+        if domain != Some(&key_owner.domain.spec.domain) {
             continue;
         }
-        let owner = order.domain.uid();
-        if owner.is_some() && notes.get(names::KEY_OWNER) == owner.as_ref() {
+        let owner = key_owner.domain.uid();
+        if owner.is_some() && annotations.get(names::KEY_OWNER) == owner.as_ref() {
             // A private key does not come back, and a list may be old or lack one: the DkimKey is asked for by name.
-            let there = lookup::get(&objects, &object_name(order, selector)).await?;
+            let there = lookup::get(&objects, &object_name(key_owner, selector)).await?;
             if there.is_some_and(|key| key.spec.secret_name == name) {
                 continue;
             }
             delete(&secrets, &name).await?;
             let text = format!("the DkimKey of {selector} was deleted, and its Secret with it");
-            context.tell(order.domain, "KeyDeleted", text).await;
+            context.info(key_owner.domain, "KeyDeleted", text).await;
             continue;
         }
         let object = key(
-            order,
+            key_owner,
             public.algorithm,
             selector,
             &name,
             KeySource::Generated,
         );
-        if let Err(text) = create(context, order, &object).await? {
+        if let Err(text) = create(context, key_owner, &object).await? {
             tracing::warn!(
-                domain = order.name,
+                domain = key_owner.name,
                 secret = name,
                 reason = text,
                 "a key that is left over is not taken over"
@@ -146,7 +152,7 @@ pub async fn adopt(context: &Context, order: &Order<'_>, keys: &[DkimKey]) -> Re
 /// # Errors
 /// What is wrong with it, for people.
 pub fn public_key(secret: &Secret) -> Result<PublicKey, String> {
-    PublicKey::of_private(&private_key(secret)?).map_err(of_secret)
+    PublicKey::from_private(&private_key(secret)?).map_err(describe_key_fault)
 }
 
 /// What a Secret holds.
@@ -155,37 +161,37 @@ pub fn public_key(secret: &Secret) -> Result<PublicKey, String> {
 /// What is wrong with it, for people.
 pub fn private_key(secret: &Secret) -> Result<PrivateKey, String> {
     let data = secret.data.as_ref();
-    let octets = data
+    let bytes = data
         .and_then(|data| data.get(names::PRIVATE_KEY))
         .ok_or_else(|| format!("it has no `{}`", names::PRIVATE_KEY))?;
-    keys::private_key(&octets.0).map_err(of_secret)
+    keys::private_key(&bytes.0).map_err(describe_key_fault)
 }
 
 /// A fault of a Secret's key, as status and events say it.
-fn of_secret(fault: keys::Fault) -> String {
+fn describe_key_fault(fault: keys::KeyError) -> String {
     format!("its `{}` {fault}", names::PRIVATE_KEY)
 }
 
-fn object_name(order: &Order<'_>, selector: &str) -> String {
-    format!("{}-{selector}", order.name)
+fn object_name(key_owner: &KeyOwner<'_>, selector: &str) -> String {
+    format!("{}-{selector}", key_owner.name)
 }
 
-fn labels(order: &Order<'_>) -> Value {
+fn labels(key_owner: &KeyOwner<'_>) -> Value {
     json!({
-        names::CLUSTER: order.domain.spec.cluster_ref.name,
-        names::RELAY_DOMAIN: order.name,
+        names::CLUSTER: key_owner.domain.spec.cluster_ref.name,
+        names::RELAY_DOMAIN: key_owner.name,
         "app.kubernetes.io/managed-by": names::MANAGED_BY,
     })
 }
 
-fn secret(order: &Order<'_>, name: &str, selector: &str, text: &str) -> Value {
+fn secret(key_owner: &KeyOwner<'_>, name: &str, selector: &str, text: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Secret",
         "metadata": {
-            "name": name, "labels": labels(order),
+            "name": name, "labels": labels(key_owner),
             "annotations": {
-                names::KEY_DOMAIN: order.domain.spec.domain, names::KEY_SELECTOR: selector,
-                names::KEY_OWNER: order.domain.uid(),
+                names::KEY_DOMAIN: key_owner.domain.spec.domain, names::KEY_SELECTOR: selector,
+                names::KEY_OWNER: key_owner.domain.uid(),
             },
         },
         "type": names::KEY_SECRET_TYPE,
@@ -194,21 +200,21 @@ fn secret(order: &Order<'_>, name: &str, selector: &str, text: &str) -> Value {
 }
 
 fn key(
-    order: &Order<'_>,
+    key_owner: &KeyOwner<'_>,
     algorithm: DkimAlgorithm,
     selector: &str,
     secret: &str,
     source: KeySource,
 ) -> Value {
-    let rotation = order.domain.annotations().get(names::ROTATE);
+    let rotation = key_owner.domain.annotations().get(names::ROTATE);
     json!({
         "metadata": {
-            "name": object_name(order, selector), "labels": labels(order),
+            "name": object_name(key_owner, selector), "labels": labels(key_owner),
             "annotations": rotation.map(|value| json!({names::ROTATE: value})),
-            "ownerReferences": ssa::owner(order.domain),
+            "ownerReferences": ssa::owner(key_owner.domain),
         },
         "spec": {
-            "domainRef": {"name": order.name}, "domain": order.domain.spec.domain,
+            "domainRef": {"name": key_owner.name}, "domain": key_owner.domain.spec.domain,
             "selector": selector, "algorithm": algorithm, "secretName": secret, "source": source,
         },
     })
@@ -216,27 +222,32 @@ fn key(
 
 /// Names are made of two names, and `a` with the selector `b-c` has that of `a-b` with `c`: what is another domain's is not
 /// touched, and that is said. Looked at before a key is made, so that none is left over.
-async fn free(
+async fn check_name_available(
     context: &Context,
-    order: &Order<'_>,
+    key_owner: &KeyOwner<'_>,
     name: &str,
     selector: &str,
 ) -> Result<Result<(), String>, Error> {
-    let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), order.namespace);
+    let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     if let Some(key) = keys.get_opt(name).await?
-        && let Err(text) = ours(&key, order.name)
+        && let Err(text) = check_key_owner(&key, key_owner.name)
     {
         return Ok(Err(text));
     }
-    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), order.namespace);
+    let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let there = secrets.get_opt(name).await?;
-    Ok(there.map_or(Ok(()), |secret| is_for(&secret, order.domain, selector)))
+    Ok(there.map_or(Ok(()), |secret| {
+        check_secret_owner(&secret, key_owner.domain, selector)
+    }))
 }
 
 /// Whether a Secret has the key of this domain with this selector.
-fn is_for(secret: &Secret, domain: &RelayDomain, selector: &str) -> Result<(), String> {
-    let notes = secret.annotations();
-    let of = (notes.get(names::KEY_DOMAIN), notes.get(names::KEY_SELECTOR));
+fn check_secret_owner(secret: &Secret, domain: &RelayDomain, selector: &str) -> Result<(), String> {
+    let annotations = secret.annotations();
+    let of = (
+        annotations.get(names::KEY_DOMAIN),
+        annotations.get(names::KEY_SELECTOR),
+    );
     match of == (Some(&domain.spec.domain), Some(&selector.to_owned())) {
         true => Ok(()),
         false => Err(format!(
@@ -251,28 +262,28 @@ fn is_for(secret: &Secret, domain: &RelayDomain, selector: &str) -> Result<(), S
 /// Creates a DkimKey, unless its name is another domain's.
 async fn create(
     context: &Context,
-    order: &Order<'_>,
+    key_owner: &KeyOwner<'_>,
     object: &Value,
 ) -> Result<Result<(), String>, Error> {
     let mut object = object.clone();
     object["apiVersion"] = json!(resource::API_VERSION);
     object["kind"] = json!("DkimKey");
     let object: DkimKey = serde_json::from_value(object)?;
-    let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), order.namespace);
+    let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     // Created once and never stated again: `revoked` is a person's.
     match keys.create(&PostParams::default(), &object).await {
         Ok(_) => Ok(Ok(())),
         Err(kube::Error::Api(status)) if status.code == 409 => {
             let name = object.name_any();
             let there = keys.get_opt(&name).await?;
-            Ok(there.map_or(Ok(()), |there| ours(&there, order.name)))
+            Ok(there.map_or(Ok(()), |there| check_key_owner(&there, key_owner.name)))
         }
         Err(error) => Err(error.into()),
     }
 }
 
 /// Whether a DkimKey is one of this RelayDomain's.
-fn ours(key: &DkimKey, domain: &str) -> Result<(), String> {
+fn check_key_owner(key: &DkimKey, domain: &str) -> Result<(), String> {
     let (name, owner) = (key.name_any(), &key.spec.domain_ref.name);
     match owner == domain {
         true => Ok(()),
@@ -289,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_whose_name_another_domain_has_is_refused_with_what_to_do() {
+    fn key_name_conflict_is_rejected_with_advice() {
         let key: DkimKey = serde_json::from_value(json!({
             "apiVersion": resource::API_VERSION, "kind": "DkimKey", "metadata": {"name": "a-b-c"},
             "spec": {
@@ -298,8 +309,8 @@ mod tests {
             },
         }))
         .expect("a key");
-        assert_eq!(ours(&key, "a-b"), Ok(()));
-        let text = ours(&key, "a").expect_err("it is of a-b");
+        assert_eq!(check_key_owner(&key, "a-b"), Ok(()));
+        let text = check_key_owner(&key, "a").expect_err("it is of a-b");
         assert!(
             text.contains("selector b-c") && text.contains("choose another"),
             "{text}"
@@ -326,24 +337,27 @@ mod tests {
             },
             ..Default::default()
         };
-        assert_eq!(is_for(&secret("a.example", "b-c"), &domain, "b-c"), Ok(()));
+        assert_eq!(
+            check_secret_owner(&secret("a.example", "b-c"), &domain, "b-c"),
+            Ok(())
+        );
         for other in [
             secret("b.example", "c"),
             secret("a.example", "c"),
             Secret::default(),
         ] {
-            let text = is_for(&other, &domain, "b-c").expect_err("it is of another");
+            let text = check_secret_owner(&other, &domain, "b-c").expect_err("it is of another");
             assert!(text.contains("choose another selectorPrefix"), "{text}");
         }
     }
 
     #[test]
-    fn a_made_key_is_of_its_algorithm_and_unlike_any_other() {
+    fn generated_keys_match_algorithm_and_are_unique() {
         for algorithm in [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519] {
-            let one = PublicKey::of_private(&generate(algorithm).expect("made")).expect("a key");
-            let two = PublicKey::of_private(&generate(algorithm).expect("made")).expect("a key");
+            let one = PublicKey::from_private(&generate(algorithm).expect("made")).expect("a key");
+            let two = PublicKey::from_private(&generate(algorithm).expect("made")).expect("a key");
             assert_eq!((one.algorithm, two.algorithm), (algorithm, algorithm));
-            assert_ne!(one.octets, two.octets);
+            assert_ne!(one.bytes, two.bytes);
         }
     }
 }

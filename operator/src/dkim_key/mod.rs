@@ -20,7 +20,7 @@ use crate::conditions::is_true;
 use crate::context::Context;
 use crate::error::Error;
 use crate::names;
-use crate::place;
+use crate::namespace_and_name;
 
 mod keymaker;
 mod observe;
@@ -30,33 +30,33 @@ mod verify;
 
 pub use keymaker::private_key;
 
-use key_lifecycle::Wish;
-use keymaker::Order;
-use observe::Seen;
+use key_lifecycle::DesiredKeys;
+use keymaker::KeyOwner;
+use observe::ObservedKeys;
 
 /// What waits for another controller, or for a person, looks again so soon.
-const SOON: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Nothing is to be done with the domain's keys.
-const AT_REST: Duration = Duration::from_secs(600);
+const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 /// The clock of a test runs at most so much faster: a year in six minutes.
 const DIVISOR_MAX: u32 = 86_400;
 
 /// Brings all keys of one domain a step on; says when to look again.
-pub async fn bring_on(
+pub async fn reconcile_keys(
     context: &Context,
     domain: &RelayDomain,
     cluster: &RelayCluster,
 ) -> Result<Duration, Error> {
-    let (namespace, name) = place(domain)?;
+    let (namespace, name) = namespace_and_name(domain)?;
     let accepted = domain
         .status
         .as_ref()
         .is_some_and(|status| is_true(&status.conditions, "Accepted"));
     if !accepted {
-        status::not_accepted(context, domain).await?;
-        return Ok(AT_REST);
+        status::write_not_accepted(context, domain).await?;
+        return Ok(IDLE_INTERVAL);
     }
-    let order = Order {
+    let order = KeyOwner {
         domain,
         namespace,
         name,
@@ -64,58 +64,62 @@ pub async fn bring_on(
     };
     let wish = wish(domain, context.test_clock);
     let now = Timestamp::now();
-    let mut seen = observe::observe(context, &order, cluster, &wish, now).await?;
-    if make_what_is_missing(context, &order, &wish, &mut seen, now).await? {
-        let problems = seen.problems;
-        seen = observe::observe(context, &order, cluster, &wish, now).await?;
-        seen.problems.extend(problems);
+    let mut observed = observe::observe(context, &order, cluster, &wish, now).await?;
+    if ensure_keys(context, &order, &wish, &mut observed, now).await? {
+        let problems = observed.problems;
+        observed = observe::observe(context, &order, cluster, &wish, now).await?;
+        observed.problems.extend(problems);
     }
-    let keys: Vec<key_lifecycle::Key> = seen.keys.iter().map(|one| one.key.clone()).collect();
+    let keys: Vec<key_lifecycle::Key> = observed.keys.iter().map(|one| one.key.clone()).collect();
     let next = key_lifecycle::step(&wish, &keys, now);
-    for (one, next) in seen.keys.iter_mut().zip(next) {
-        status::move_on(context, &order, one, next, now).await?;
+    for (one, next) in observed.keys.iter_mut().zip(next) {
+        status::apply_transition(context, &order, one, next, now).await?;
     }
-    seen.keys.retain(|one| !one.gone);
-    status::write_domain(context, domain, cluster, &wish, &seen, now).await?;
-    let looks = seen
+    observed.keys.retain(|one| !one.gone);
+    status::write_domain(context, domain, cluster, &wish, &observed, now).await?;
+    let looks = observed
         .keys
         .iter()
-        .map(|one| key_lifecycle::look_every(&wish, &one.key, now));
-    let waits_for_a_person = (!seen.problems.is_empty()).then_some(SOON);
-    let pause = looks.chain(waits_for_a_person).min().unwrap_or(AT_REST);
+        .map(|one| key_lifecycle::check_interval(&wish, &one.key, now));
+    let waits_for_a_person = (!observed.problems.is_empty()).then_some(RETRY_INTERVAL);
+    let pause = looks
+        .chain(waits_for_a_person)
+        .min()
+        .unwrap_or(IDLE_INTERVAL);
     Ok(pause)
 }
 
 /// What the domain asks for.
-fn wish(domain: &RelayDomain, test_clock: bool) -> Wish<'_> {
-    let notes = domain.annotations();
+fn wish(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
+    let annotations = domain.annotations();
     // No key signs for every domain.
     let outbound = domain.spec.outbound.as_ref();
     let outbound = outbound.filter(|_| domain.spec.domain != resource::EVERY_DOMAIN);
-    let divisor = notes
+    let divisor = annotations
         .get(names::TEST_CLOCK_DIVISOR)
         .filter(|_| test_clock)
         .and_then(|text| text.parse().ok())
         .unwrap_or(1);
-    Wish {
+    DesiredKeys {
         dkim: outbound.map(|outbound| &outbound.dkim),
-        rotate: notes.get(names::ROTATE).map(String::as_str),
+        rotate: annotations.get(names::ROTATE).map(String::as_str),
         divisor: u32::clamp(divisor, 1, DIVISOR_MAX),
     }
 }
 
 /// Makes, takes over and imports; says whether anything changed.
-async fn make_what_is_missing(
+async fn ensure_keys(
     context: &Context,
-    order: &Order<'_>,
-    wish: &Wish<'_>,
-    seen: &mut Seen,
+    order: &KeyOwner<'_>,
+    wish: &DesiredKeys<'_>,
+    observed: &mut ObservedKeys,
     now: Timestamp,
 ) -> Result<bool, Error> {
     let Some(dkim) = wish.dkim else {
         return Ok(false);
     };
-    let objects: Vec<resource::DkimKey> = seen.keys.iter().map(|one| one.object.clone()).collect();
+    let objects: Vec<resource::DkimKey> =
+        observed.keys.iter().map(|one| one.object.clone()).collect();
     if dkim.mode == DkimMode::Managed && keymaker::adopt(context, order, &objects).await? {
         return Ok(true);
     }
@@ -133,7 +137,7 @@ async fn make_what_is_missing(
                     status::delete_key(context, order, &wanted.selector).await?;
                 }
                 Some((KeySource::Generated, _)) => {
-                    seen.problems.push(format!(
+                    observed.problems.push(format!(
                         "{}: that selector is one of a made key; choose another",
                         wanted.selector
                     ));
@@ -146,17 +150,17 @@ async fn make_what_is_missing(
                     let made = keymaker::import(context, order, public.algorithm, selector, secret)
                         .await?;
                     changed |= made.is_ok();
-                    seen.problems.extend(made.err());
+                    observed.problems.extend(made.err());
                 }
-                Err(text) => seen.problems.push(format!(
+                Err(text) => observed.problems.push(format!(
                     "{}: the Secret {} cannot be used: {text}",
                     wanted.selector, wanted.secret_name
                 )),
             }
         }
     }
-    let keys: Vec<key_lifecycle::Key> = seen.keys.iter().map(|one| one.key.clone()).collect();
-    for algorithm in key_lifecycle::to_make(wish, &keys, now) {
+    let keys: Vec<key_lifecycle::Key> = observed.keys.iter().map(|one| one.key.clone()).collect();
+    for algorithm in key_lifecycle::algorithms_to_generate(wish, &keys, now) {
         let day = now.strftime("%Y%m%d").to_string();
         let taken = |selector: &str| keys.iter().any(|key| key.selector == selector);
         // Records of a wildcard stand beside those of the domain that it is below.
@@ -165,9 +169,9 @@ async fn make_what_is_missing(
             false => dkim.selector_prefix.clone(),
         };
         let selector = resource::dkim::selector(&prefix, &day, algorithm, taken);
-        let made = keymaker::make(context, order, algorithm, &selector).await?;
+        let made = keymaker::create_key(context, order, algorithm, &selector).await?;
         changed |= made.is_ok();
-        seen.problems.extend(made.err());
+        observed.problems.extend(made.err());
     }
     Ok(changed)
 }

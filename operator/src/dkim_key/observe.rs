@@ -11,25 +11,25 @@ use resource::{
     ConditionStatus, DkimKey, DkimKeyStatus, DnsState, KeyCheck, KeyPhase, KeySource, RelayCluster,
 };
 
-use super::keymaker::{self, Order};
-use super::verify::{self, Found, Looks};
+use super::keymaker::{self, KeyOwner};
+use super::verify::{self, RecordCheck, RecordCheckCache};
 use crate::conditions::{find, is_true};
 use crate::context::Context;
 use crate::error::Error;
 use crate::{lookup, names};
-use key_lifecycle::{self, Key, Record, State, Wish};
+use key_lifecycle::{self, DesiredKeys, Key, KeyState, RecordStatus};
 
 /// The keys of a domain.
 #[derive(Default)]
-pub struct Seen {
+pub struct ObservedKeys {
     /// Each of them.
-    pub keys: Vec<One>,
+    pub keys: Vec<ObservedKey>,
     /// What is wrong with keys that are declared and cannot be used, for people.
     pub problems: Vec<String>,
 }
 
 /// A key.
-pub struct One {
+pub struct ObservedKey {
     /// Its object.
     pub object: DkimKey,
     /// Its Secret.
@@ -37,7 +37,7 @@ pub struct One {
     /// Its public half, or what is wrong with its Secret.
     pub public: Result<PublicKey, String>,
     /// What the DNS says.
-    pub found: Found,
+    pub dns_check: RecordCheck,
     /// As the life of keys takes it.
     pub key: Key,
     /// Its object went with this look.
@@ -47,11 +47,11 @@ pub struct One {
 /// Looks at all keys of the domain.
 pub async fn observe(
     context: &Context,
-    order: &Order<'_>,
+    order: &KeyOwner<'_>,
     cluster: &RelayCluster,
-    wish: &Wish<'_>,
+    wish: &DesiredKeys<'_>,
     now: Timestamp,
-) -> Result<Seen, Error> {
+) -> Result<ObservedKeys, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), order.namespace);
     let mut keys = Vec::new();
     for object in objects(context, order).await? {
@@ -70,15 +70,15 @@ pub async fn observe(
     let check = cluster.spec.dns.key_check;
     let looks = keys
         .iter()
-        .map(|one| look(context, cluster, check, wish, one, now));
+        .map(|one| check_record(context, cluster, check, wish, one, now));
     let found = join_all(looks).await;
     for (one, found) in keys.iter_mut().zip(found) {
         let found = found?;
         one.key.record = found.record;
         one.key.ttl = found.ttl.unwrap_or(one.key.ttl);
-        one.found = found;
+        one.dns_check = found;
     }
-    Ok(Seen {
+    Ok(ObservedKeys {
         keys,
         problems: Vec::new(),
     })
@@ -86,7 +86,7 @@ pub async fn observe(
 
 /// The DkimKeys that may be the domain's: a list by label has those that were made just now, and those that lost the label are
 /// asked for by name.
-async fn objects(context: &Context, order: &Order<'_>) -> Result<Vec<DkimKey>, Error> {
+async fn objects(context: &Context, order: &KeyOwner<'_>) -> Result<Vec<DkimKey>, Error> {
     let api: Api<DkimKey> = Api::namespaced(context.client.clone(), order.namespace);
     let selected = ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, order.name));
     let mut found = api.list(&selected).await?.items;
@@ -126,7 +126,7 @@ pub async fn imported(
     })
 }
 
-fn one(object: DkimKey, secret: Option<Secret>) -> One {
+fn one(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
     let status = object.status.clone().unwrap_or_default();
     let public = match &secret {
         Some(secret) => keymaker::public_key(secret),
@@ -157,18 +157,18 @@ fn one(object: DkimKey, secret: Option<Secret>) -> One {
         rotation: object.annotations().get(names::ROTATE).cloned(),
         revoked: object.spec.revoked == Some(true),
         readable: public.is_ok(),
-        record: Record::Unknown,
+        record: RecordStatus::Unknown,
         absent_since: absent.and_then(|condition| condition.last_transition_time.parse().ok()),
         ttl: status.ttl_seconds.unwrap_or_default(),
         acknowledged: is_true(&status.conditions, "Programmed"),
         state,
     };
-    One {
+    ObservedKey {
         object,
         secret,
         public,
-        found: Found {
-            record: Record::Unknown,
+        dns_check: RecordCheck {
+            record: RecordStatus::Unknown,
             state: DnsState::Unknown,
             revoked: DnsState::Unknown,
             ttl: None,
@@ -188,10 +188,10 @@ fn is_recorded(status: &DkimKeyStatus, public: &PublicKey) -> bool {
 
 /// The Secret holds another key than it did. One that was to sign begins anew: its record was not seen. One that signed is
 /// remembered for what is under way with its signature, and its record stays what it was.
-fn replaced(state: &mut State, public: PublicKey) -> Result<PublicKey, String> {
+fn replaced(state: &mut KeyState, public: PublicKey) -> Result<PublicKey, String> {
     match state.phase {
         KeyPhase::Pending | KeyPhase::Published | KeyPhase::Active | KeyPhase::Failed => {
-            *state = State::NEW;
+            *state = KeyState::NEW;
             Ok(public)
         }
         KeyPhase::Retiring | KeyPhase::Retired | KeyPhase::Revoked => {
@@ -201,11 +201,11 @@ fn replaced(state: &mut State, public: PublicKey) -> Result<PublicKey, String> {
 }
 
 /// Where a key is: as its status says, else as its Secret does, which outlives a RelayDomain.
-fn state(object: &DkimKey, secret: Option<&Secret>) -> State {
+fn state(object: &DkimKey, secret: Option<&Secret>) -> KeyState {
     let status = object.status.clone().unwrap_or_default();
     let time = |text: Option<&String>| text.and_then(|text| text.parse::<Timestamp>().ok());
     if let Some(phase) = status.phase {
-        return State {
+        return KeyState {
             phase,
             published: time(status.published_time.as_ref()),
             active: time(status.active_time.as_ref()),
@@ -213,54 +213,54 @@ fn state(object: &DkimKey, secret: Option<&Secret>) -> State {
         };
     }
     let made = object.spec.source == KeySource::Generated;
-    let Some(notes) = secret.filter(|_| made).map(ResourceExt::annotations) else {
-        return State::NEW;
+    let Some(annotations) = secret.filter(|_| made).map(ResourceExt::annotations) else {
+        return KeyState::NEW;
     };
-    let phase = notes.get(names::KEY_PHASE).and_then(|text| {
+    let phase = annotations.get(names::KEY_PHASE).and_then(|text| {
         serde_json::from_value::<KeyPhase>(serde_json::Value::String(text.clone())).ok()
     });
     match phase {
-        None => State::NEW,
-        Some(phase) => State {
+        None => KeyState::NEW,
+        Some(phase) => KeyState {
             phase,
-            published: time(notes.get(names::KEY_PUBLISHED)),
-            active: time(notes.get(names::KEY_ACTIVE)),
-            retiring: time(notes.get(names::KEY_RETIRING)),
+            published: time(annotations.get(names::KEY_PUBLISHED)),
+            active: time(annotations.get(names::KEY_ACTIVE)),
+            retiring: time(annotations.get(names::KEY_RETIRING)),
         },
     }
 }
 
 /// Asks the DNS, unless somebody did just now.
-async fn look(
+async fn check_record(
     context: &Context,
     cluster: &RelayCluster,
     check: KeyCheck,
-    wish: &Wish<'_>,
-    one: &One,
+    wish: &DesiredKeys<'_>,
+    one: &ObservedKey,
     now: Timestamp,
-) -> Result<Found, Error> {
+) -> Result<RecordCheck, Error> {
     // Of a key whose Secret is gone its record is still known.
     let recorded = one
         .object
         .status
         .as_ref()
         .and_then(|status| status.record.as_ref());
-    let recorded = recorded.and_then(|record| PublicKey::of_record(&record.value));
+    let recorded = recorded.and_then(|record| PublicKey::from_record(&record.value));
     let Some(public) = one.public.clone().ok().or(recorded) else {
-        return Ok(Found {
+        return Ok(RecordCheck {
             text: "the key is missing, so its record is not known".into(),
-            ..one.found.clone()
+            ..one.dns_check.clone()
         });
     };
     let name = record_name(&one.object.spec.selector, &one.object.spec.domain);
-    let every = key_lifecycle::look_every(wish, &one.key, now);
-    let looks = context.cache::<Looks>();
+    let every = key_lifecycle::check_interval(wish, &one.key, now);
+    let looks = context.cache::<RecordCheckCache>();
     if let Some(found) = looks.recent(&name, &public, check, every) {
         return Ok(found);
     }
     let authorities = context.authorities(&cluster.spec.dns.resolvers)?;
-    let found = verify::look(&authorities, check, &name, &public).await;
-    looks.note(name, public, check, found.clone());
+    let found = verify::check_record(&authorities, check, &name, &public).await;
+    looks.insert(name, public, check, found.clone());
     Ok(found)
 }
 
@@ -274,9 +274,9 @@ mod tests {
     use super::*;
 
     fn secret(private: &keys::PrivateKey) -> Secret {
-        let octets = ByteString(private.pem().into_bytes());
+        let bytes = ByteString(private.pem().into_bytes());
         Secret {
-            data: Some([(names::PRIVATE_KEY.to_owned(), octets)].into()),
+            data: Some([(names::PRIVATE_KEY.to_owned(), bytes)].into()),
             ..Secret::default()
         }
     }
@@ -298,7 +298,7 @@ mod tests {
 
     /// It was taken for deleted, and its private key was deleted after it.
     #[test]
-    fn a_key_that_lost_its_label_is_seen_all_the_same() {
+    fn key_without_label_is_still_observed() {
         let (store, mut writer) = reflector::store::<DkimKey>();
         let key = |namespace: &str, name: &str, domain: &str| {
             let mut key = object(KeyPhase::Active, "");
@@ -320,15 +320,15 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_with_another_key_begins_anew_and_the_record_of_one_that_signed_stays() {
+    fn replaced_key_restarts_unless_retiring() {
         let made = || keymaker::generate(DkimAlgorithm::Ed25519).expect("made");
-        let record = |key: &keys::PrivateKey| PublicKey::of_private(key).expect("a key").record();
+        let record = |key: &keys::PrivateKey| PublicKey::from_private(key).expect("a key").record();
         let (old, new) = (made(), made());
         for phase in [KeyPhase::Published, KeyPhase::Active, KeyPhase::Failed] {
             let same = one(object(phase, &record(&old)), Some(secret(&old)));
             assert_eq!(same.key.state.phase, phase);
             let other = one(object(phase, &record(&old)), Some(secret(&new)));
-            assert_eq!(other.key.state, State::NEW, "{phase:?}");
+            assert_eq!(other.key.state, KeyState::NEW, "{phase:?}");
             assert!(other.key.readable, "its record is looked for");
         }
         let retiring = one(
@@ -337,6 +337,9 @@ mod tests {
         );
         assert_eq!(retiring.key.state.phase, KeyPhase::Retiring);
         assert!(!retiring.key.readable);
-        assert_eq!(super::super::publish::text(&retiring), Some(record(&old)));
+        assert_eq!(
+            super::super::publish::record_text(&retiring),
+            Some(record(&old))
+        );
     }
 }

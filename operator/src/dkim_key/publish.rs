@@ -3,39 +3,39 @@
 use resource::dkim::{REVOKED_RECORD, record_name};
 use resource::{DnsPurpose, DnsRecord, DnsState, KeyPhase};
 
-use super::observe::One;
+use super::observe::ObservedKey;
 
 /// Records of a status: the API server takes no more of all purposes together.
 const RECORDS_MAX: usize = 24;
 
 /// The records that the domain should have for its keys.
-pub fn records(keys: &[One]) -> Vec<DnsRecord> {
+pub fn records(keys: &[ObservedKey]) -> Vec<DnsRecord> {
     keys.iter().filter_map(record).take(RECORDS_MAX).collect()
 }
 
-fn record(one: &One) -> Option<DnsRecord> {
+fn record(one: &ObservedKey) -> Option<DnsRecord> {
     let spec = &one.object.spec;
     let void = matches!(one.key.state.phase, KeyPhase::Retired | KeyPhase::Revoked);
     let (value, purpose, state) = match void {
         true => (
             REVOKED_RECORD.to_owned(),
             DnsPurpose::DKIMRevoked,
-            one.found.revoked,
+            one.dns_check.revoked,
         ),
-        false => (text(one)?, DnsPurpose::DKIM, one.found.state),
+        false => (record_text(one)?, DnsPurpose::DKIM, one.dns_check.state),
     };
     Some(DnsRecord {
         name: record_name(&spec.selector, &spec.domain),
         type_: "TXT".into(),
         values: vec![value],
-        observed: one.found.observed.clone(),
+        observed: one.dns_check.observed.clone(),
         purpose,
         state,
     })
 }
 
 /// The text of a key's record; `None`: nobody knows the key.
-pub fn text(one: &One) -> Option<String> {
+pub fn record_text(one: &ObservedKey) -> Option<String> {
     let recorded = one
         .object
         .status
@@ -48,7 +48,7 @@ pub fn text(one: &One) -> Option<String> {
 }
 
 /// What is to be done at the DNS, for people; `None`: everything is there.
-pub fn open(records: &[DnsRecord]) -> Option<String> {
+pub fn describe_pending_changes(records: &[DnsRecord]) -> Option<String> {
     let mut texts = Vec::new();
     for record in records {
         let name = &record.name;
@@ -67,7 +67,7 @@ pub fn open(records: &[DnsRecord]) -> Option<String> {
 }
 
 /// The records of keys among all of a domain.
-pub fn keys_of(records: &[DnsRecord]) -> Vec<DnsRecord> {
+pub fn dkim_records(records: &[DnsRecord]) -> Vec<DnsRecord> {
     let of_keys =
         |record: &&DnsRecord| matches!(record.purpose, DnsPurpose::DKIM | DnsPurpose::DKIMRevoked);
     records.iter().filter(of_keys).cloned().collect()

@@ -11,17 +11,17 @@ use resource::{
 };
 use serde_json::json;
 
-use super::keymaker::Order;
-use super::observe::{One, Seen};
+use super::keymaker::KeyOwner;
+use super::observe::{ObservedKey, ObservedKeys};
 use super::publish;
-use crate::conditions::{Conditions, Reason, find, stamp};
+use crate::conditions::{Conditions, Reason, find, format_timestamp};
 use crate::context::Context;
 use crate::deletion::delete;
 use crate::error::Error;
 use crate::names;
 use crate::pki;
 use crate::ssa::{self, Controller};
-use key_lifecycle::{self, Next, Record, State, Wish};
+use key_lifecycle::{self, DesiredKeys, KeyOutcome, KeyState, RecordStatus};
 
 /// What a DkimKey's status speaks of, as far as this controller writes it.
 const KEY_CONDITIONS: [&str; 3] = ["Ready", "KeyReady", "RecordSeen"];
@@ -29,17 +29,17 @@ const KEY_CONDITIONS: [&str; 3] = ["Ready", "KeyReady", "RecordSeen"];
 const DOMAIN_CONDITIONS: [&str; 2] = ["DKIMReady", "DNSReady"];
 
 /// Writes where a key is now, and does what that means for its Secret.
-pub async fn move_on(
+pub async fn apply_transition(
     context: &Context,
-    order: &Order<'_>,
-    one: &mut One,
-    next: Next,
+    order: &KeyOwner<'_>,
+    one: &mut ObservedKey,
+    next: KeyOutcome,
     now: Timestamp,
 ) -> Result<(), Error> {
     let made = one.object.spec.source == KeySource::Generated;
     let state = match next {
-        Next::State(state) => state,
-        Next::Gone => {
+        KeyOutcome::State(state) => state,
+        KeyOutcome::Gone => {
             if made {
                 delete(&secrets(context, order), &one.object.spec.secret_name).await?;
             }
@@ -52,7 +52,7 @@ pub async fn move_on(
     // First of all: what is read here is still what is there, or it is read again.
     if let Some(secret) = one.secret.as_ref().filter(|_| made && !over) {
         let api = secrets(context, order);
-        pki::restate_owner(&api, secret, &one.object, order.deletion).await?;
+        pki::sync_owner(&api, secret, &one.object, order.deletion).await?;
     }
     let before = one.key.state.phase;
     one.key.state = state;
@@ -61,32 +61,36 @@ pub async fn move_on(
         match over {
             // A key that will never sign again is of use only to those who should not have it.
             true => delete(&secrets(context, order), &one.object.spec.secret_name).await?,
-            false => note(context, order, one, state).await?,
+            false => annotate_secret(context, order, one, state).await?,
         }
     }
     if before != state.phase {
-        tell(context, order, one, state.phase).await;
+        report_transition(context, order, one, state.phase).await;
     }
     Ok(())
 }
 
 /// Deletes the DkimKey of a selector.
-pub async fn delete_key(context: &Context, order: &Order<'_>, selector: &str) -> Result<(), Error> {
+pub async fn delete_key(
+    context: &Context,
+    order: &KeyOwner<'_>,
+    selector: &str,
+) -> Result<(), Error> {
     delete(&keys(context, order), &format!("{}-{selector}", order.name)).await
 }
 
-fn secrets(context: &Context, order: &Order<'_>) -> Api<Secret> {
+fn secrets(context: &Context, order: &KeyOwner<'_>) -> Api<Secret> {
     Api::namespaced(context.client.clone(), order.namespace)
 }
 
-fn keys(context: &Context, order: &Order<'_>) -> Api<DkimKey> {
+fn keys(context: &Context, order: &KeyOwner<'_>) -> Api<DkimKey> {
     Api::namespaced(context.client.clone(), order.namespace)
 }
 
 async fn write_key(
     context: &Context,
-    order: &Order<'_>,
-    one: &One,
+    order: &KeyOwner<'_>,
+    one: &ObservedKey,
     now: Timestamp,
 ) -> Result<(), Error> {
     let (object, state) = (&one.object, one.key.state);
@@ -116,18 +120,18 @@ async fn write_key(
         ),
     }
     let was_absent = one.key.absent_since.is_some();
-    let text = one.found.text.clone();
+    let text = one.dns_check.text.clone();
     match one.key.record {
-        Record::Present if one.found.state == DnsState::Unknown => {
+        RecordStatus::Present if one.dns_check.state == DnsState::Unknown => {
             conditions.set("RecordSeen", true, Reason::NotChecked, text);
         }
-        Record::Present => conditions.set("RecordSeen", true, Reason::RecordSeen, text),
-        Record::Absent => conditions.set("RecordSeen", false, Reason::RecordMissing, text),
+        RecordStatus::Present => conditions.set("RecordSeen", true, Reason::RecordSeen, text),
+        RecordStatus::Absent => conditions.set("RecordSeen", false, Reason::RecordMissing, text),
         // Who says nothing does not bring a record back.
-        Record::Unknown if was_absent => {
+        RecordStatus::Unknown if was_absent => {
             conditions.set("RecordSeen", false, Reason::RecordMissing, text);
         }
-        Record::Unknown => conditions.unknown("RecordSeen", Reason::NoAnswer, text),
+        RecordStatus::Unknown => conditions.unknown("RecordSeen", Reason::NoAnswer, text),
     }
     let text = format!("the key is {:?}", state.phase);
     conditions.set(
@@ -136,36 +140,36 @@ async fn write_key(
         Reason::InPhase,
         text,
     );
-    if one.key.record == Record::Absent
+    if one.key.record == RecordStatus::Absent
         && find(&before.conditions, "RecordSeen")
             .is_some_and(|old| old.status == resource::ConditionStatus::True)
     {
         let text = format!(
             "the record of {} is gone: {}",
-            object.spec.selector, one.found.text
+            object.spec.selector, one.dns_check.text
         );
         context.warn(order.domain, "RecordGone", text).await;
     }
-    let value = publish::text(one);
+    let value = publish::record_text(one);
     let name = record_name(&object.spec.selector, &object.spec.domain);
     let status = json!({
         "observedGeneration": object.metadata.generation,
         "conditions": conditions.finish(&KEY_CONDITIONS),
         "phase": state.phase,
         "record": value.map(|value| json!({"name": name, "value": value})),
-        "ttlSeconds": one.found.ttl.or(before.ttl_seconds),
-        "publishedTime": state.published.map(stamp),
-        "activeTime": state.active.map(stamp),
-        "retiringTime": state.retiring.map(stamp),
+        "ttlSeconds": one.dns_check.ttl.or(before.ttl_seconds),
+        "publishedTime": state.published.map(format_timestamp),
+        "activeTime": state.active.map(format_timestamp),
+        "retiringTime": state.retiring.map(format_timestamp),
     });
     // The revision and the condition of the nodes are another controller's.
-    let mine = DkimKeyStatus {
+    let current = DkimKeyStatus {
         conditions: own(&before.conditions, &KEY_CONDITIONS),
         programmed_revision: None,
         ..before
     };
     let status = ssa::without_nulls(status);
-    if ssa::without_nulls(json!(mine)) == status {
+    if ssa::without_nulls(json!(current)) == status {
         return Ok(());
     }
     let name = object.name_any();
@@ -180,25 +184,34 @@ fn own(conditions: &[resource::Condition], types: &[&str]) -> Vec<resource::Cond
 }
 
 /// A Secret outlives the RelayDomain where keys are kept: it says itself where its key is.
-async fn note(context: &Context, order: &Order<'_>, one: &One, state: State) -> Result<(), Error> {
-    let time = |time: Option<Timestamp>| time.map(stamp);
-    let notes = json!({
+async fn annotate_secret(
+    context: &Context,
+    order: &KeyOwner<'_>,
+    one: &ObservedKey,
+    state: KeyState,
+) -> Result<(), Error> {
+    let time = |time: Option<Timestamp>| time.map(format_timestamp);
+    let annotations = json!({
         names::KEY_PHASE: format!("{:?}", state.phase),
         names::KEY_PUBLISHED: time(state.published),
         names::KEY_ACTIVE: time(state.active),
         names::KEY_RETIRING: time(state.retiring),
     });
     let there = one.secret.as_ref().map(ResourceExt::annotations);
-    let said = |name: &String| there.and_then(|notes| notes.get(name)).map(String::as_str);
-    let same = notes.as_object().is_some_and(|notes| {
-        notes
+    let current_value = |name: &String| {
+        there
+            .and_then(|annotations| annotations.get(name))
+            .map(String::as_str)
+    };
+    let same = annotations.as_object().is_some_and(|annotations| {
+        annotations
             .iter()
-            .all(|(name, value)| said(name) == value.as_str())
+            .all(|(name, value)| current_value(name) == value.as_str())
     });
     if same {
         return Ok(());
     }
-    let patch = json!({"metadata": {"annotations": notes}});
+    let patch = json!({"metadata": {"annotations": annotations}});
     let secrets = secrets(context, order);
     let patch = Patch::Merge(&patch);
     match secrets
@@ -215,7 +228,12 @@ async fn note(context: &Context, order: &Order<'_>, one: &One, state: State) -> 
     }
 }
 
-async fn tell(context: &Context, order: &Order<'_>, one: &One, phase: KeyPhase) {
+async fn report_transition(
+    context: &Context,
+    order: &KeyOwner<'_>,
+    one: &ObservedKey,
+    phase: KeyPhase,
+) {
     let selector = &one.object.spec.selector;
     metrics::counter!("postroad_operator_dkim_transitions_total", "to" => format!("{phase:?}"))
         .increment(1);
@@ -227,7 +245,7 @@ async fn tell(context: &Context, order: &Order<'_>, one: &One, phase: KeyPhase) 
     );
     let reason = format!("Key{phase:?}");
     let text = match phase {
-        KeyPhase::Pending => format!("{selector} waits for its record: {}", one.found.text),
+        KeyPhase::Pending => format!("{selector} waits for its record: {}", one.dns_check.text),
         KeyPhase::Published => format!(
             "the record of {selector} is there; the key waits until nobody remembers that it was not"
         ),
@@ -240,7 +258,7 @@ async fn tell(context: &Context, order: &Order<'_>, one: &One, phase: KeyPhase) 
         KeyPhase::Failed => format!(
             "{selector} signs no more: {}",
             match &one.public {
-                Ok(_) => &one.found.text,
+                Ok(_) => &one.dns_check.text,
                 Err(text) => text,
             }
         ),
@@ -251,14 +269,14 @@ async fn tell(context: &Context, order: &Order<'_>, one: &One, phase: KeyPhase) 
             context.warn(&one.object, &reason, text).await;
         }
         _ => {
-            context.tell(order.domain, &reason, text.clone()).await;
-            context.tell(&one.object, &reason, text).await;
+            context.info(order.domain, &reason, text.clone()).await;
+            context.info(&one.object, &reason, text).await;
         }
     }
 }
 
 /// Nothing is done with keys of a domain that does not count.
-pub async fn not_accepted(context: &Context, domain: &RelayDomain) -> Result<(), Error> {
+pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
     let generation = domain.metadata.generation;
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
@@ -269,7 +287,7 @@ pub async fn not_accepted(context: &Context, domain: &RelayDomain) -> Result<(),
     let status = json!({
         "conditions": conditions.finish(&DOMAIN_CONDITIONS),
         "activeSelectors": before.active_selectors,
-        "dnsRecords": publish::keys_of(&before.dns_records),
+        "dnsRecords": publish::dkim_records(&before.dns_records),
         "nextRotationTime": before.next_rotation_time,
     });
     put_domain(context, domain, status).await
@@ -280,8 +298,8 @@ pub async fn write_domain(
     context: &Context,
     domain: &RelayDomain,
     cluster: &RelayCluster,
-    wish: &Wish<'_>,
-    seen: &Seen,
+    wish: &DesiredKeys<'_>,
+    seen: &ObservedKeys,
     now: Timestamp,
 ) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
@@ -306,7 +324,7 @@ pub async fn write_domain(
                 (Err(text), _) => Some(format!("{}: {text}", one.key.selector)),
                 (Ok(_), phase) => Some(format!(
                     "{} is {phase:?}: {}",
-                    one.key.selector, one.found.text
+                    one.key.selector, one.dns_check.text
                 )),
             }),
     );
@@ -344,7 +362,7 @@ pub async fn write_domain(
         }
     }
     let records = publish::records(&seen.keys);
-    match publish::open(&records) {
+    match publish::describe_pending_changes(&records) {
         _ if cluster.spec.dns.key_check == KeyCheck::None => conditions.unknown(
             "DNSReady",
             Reason::NotChecked,
@@ -365,7 +383,7 @@ pub async fn write_domain(
         "conditions": conditions.finish(&DOMAIN_CONDITIONS),
         "activeSelectors": active,
         "dnsRecords": records,
-        "nextRotationTime": due.map(stamp),
+        "nextRotationTime": due.map(format_timestamp),
     });
     put_domain(context, domain, status).await
 }
@@ -377,17 +395,17 @@ async fn put_domain(
     status: serde_json::Value,
 ) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
-    let mine = ssa::without_nulls(json!({
+    let current = ssa::without_nulls(json!({
         "conditions": own(&before.conditions, &DOMAIN_CONDITIONS),
         "activeSelectors": before.active_selectors,
-        "dnsRecords": publish::keys_of(&before.dns_records),
+        "dnsRecords": publish::dkim_records(&before.dns_records),
         "nextRotationTime": before.next_rotation_time,
     }));
     let status = ssa::without_nulls(status);
-    if mine == status {
+    if current == status {
         return Ok(());
     }
-    let (namespace, name) = crate::place(domain)?;
+    let (namespace, name) = crate::namespace_and_name(domain)?;
     let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
     Ok(ssa::apply_status(&api, Controller::DkimKey, name, &status).await?)
 }

@@ -4,27 +4,27 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use dns::{Authorities, TxtAnswer};
+use dns::{AuthoritativeResolver, TxtAnswer};
 use resource::dkim::{Comparison, PublicKey};
 use resource::{DnsState, KeyCheck};
 
-use key_lifecycle::Record;
+use key_lifecycle::RecordStatus;
 use tokio::time::Instant;
 
 use crate::conditions::escape;
 
 /// The time for all queries about one record. A dead server costs a few seconds for each address.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Servers that are named in a text for people.
 const NAMED_MAX: usize = 4;
 /// Texts of a record that are shown, and bytes of each.
-const SHOWN: (usize, usize) = (4, 512);
+const SHOWN_LIMITS: (usize, usize) = (4, 512);
 
 /// What was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct RecordCheck {
     /// As the life of keys takes it.
-    pub record: Record,
+    pub record: RecordStatus,
     /// As the domain's status shows it.
     pub state: DnsState,
     /// The same when the record should say that the key is not valid any more.
@@ -38,27 +38,27 @@ pub struct Found {
 }
 
 /// Looks.
-pub async fn look(
-    authorities: &Authorities,
+pub async fn check_record(
+    authorities: &AuthoritativeResolver,
     check: KeyCheck,
     name: &str,
     key: &PublicKey,
-) -> Found {
+) -> RecordCheck {
     match check {
         KeyCheck::Authoritative => {
-            let said = tokio::time::timeout(LOOK_TIMEOUT, authorities.txt(name)).await;
+            let responses = tokio::time::timeout(LOOKUP_TIMEOUT, authorities.txt(name)).await;
             let late = |_| {
-                let why = format!("not finished within {} s", LOOK_TIMEOUT.as_secs());
-                vec![("the lookup".into(), TxtAnswer::TempFail(why))]
+                let reason = format!("not finished within {} s", LOOKUP_TIMEOUT.as_secs());
+                vec![("the lookup".into(), TxtAnswer::TempFail(reason))]
             };
-            judge(key, &said.unwrap_or_else(late))
+            evaluate_responses(key, &responses.unwrap_or_else(late))
         }
         KeyCheck::Resolver => {
-            let said = authorities.txt_by_resolver(name).await;
-            judge(key, &[("the resolver".into(), said)])
+            let responses = authorities.txt_by_resolver(name).await;
+            evaluate_responses(key, &[("the resolver".into(), responses)])
         }
-        KeyCheck::None => Found {
-            record: Record::Present,
+        KeyCheck::None => RecordCheck {
+            record: RecordStatus::Present,
             state: DnsState::Unknown,
             revoked: DnsState::Unknown,
             ttl: None,
@@ -69,21 +69,21 @@ pub async fn look(
 }
 
 /// Records that are remembered: two keys twice of five thousand domains. Beyond that the old ones are asked for again.
-const REMEMBERED_MAX: usize = 20_000;
+const CACHE_ENTRIES_MAX: usize = 20_000;
 
 /// The last look at each record, so that what wakes a controller is not a question to the DNS each time.
 #[derive(Debug, Default)]
-pub struct Looks(Mutex<HashMap<String, Look>>);
+pub struct RecordCheckCache(Mutex<HashMap<String, CachedCheck>>);
 
 #[derive(Debug)]
-struct Look {
+struct CachedCheck {
     when: Instant,
     key: PublicKey,
     check: KeyCheck,
-    found: Found,
+    found: RecordCheck,
 }
 
-impl Looks {
+impl RecordCheckCache {
     /// What was found, if that was not longer ago and with the same question.
     pub(super) fn recent(
         &self,
@@ -91,7 +91,7 @@ impl Looks {
         key: &PublicKey,
         check: KeyCheck,
         age: Duration,
-    ) -> Option<Found> {
+    ) -> Option<RecordCheck> {
         let looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let look = looks.get(name)?;
         let good = look.when.elapsed() < age && look.key == *key && look.check == check;
@@ -99,15 +99,15 @@ impl Looks {
     }
 
     /// Remembers what was found just now.
-    pub(super) fn note(&self, name: String, key: PublicKey, check: KeyCheck, found: Found) {
+    pub(super) fn insert(&self, name: String, key: PublicKey, check: KeyCheck, found: RecordCheck) {
         let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if looks.len() >= REMEMBERED_MAX {
+        if looks.len() >= CACHE_ENTRIES_MAX {
             looks.clear();
         }
         let when = Instant::now();
         looks.insert(
             name,
-            Look {
+            CachedCheck {
                 when,
                 key,
                 check,
@@ -118,18 +118,18 @@ impl Looks {
 }
 
 /// Judges what each server said.
-pub fn judge(key: &PublicKey, said: &[(String, TxtAnswer)]) -> Found {
+pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) -> RecordCheck {
     let mut observed: Vec<String> = Vec::new();
     let mut ttl: Option<u32> = None;
     let (mut same, mut revoked, mut other, mut missing, mut silent) =
         (vec![], vec![], vec![], vec![], vec![]);
-    for (server, answer) in said {
+    for (server, answer) in responses {
         match answer {
             TxtAnswer::Found { texts, ttl: own } => {
                 ttl = Some(ttl.map_or(*own, |ttl| ttl.max(*own)));
                 for text in texts {
-                    let shown = escape(text, SHOWN.1);
-                    if observed.len() < SHOWN.0 && !observed.contains(&shown) {
+                    let shown = escape(text, SHOWN_LIMITS.1);
+                    if observed.len() < SHOWN_LIMITS.0 && !observed.contains(&shown) {
                         observed.push(shown);
                     }
                 }
@@ -144,25 +144,25 @@ pub fn judge(key: &PublicKey, said: &[(String, TxtAnswer)]) -> Found {
                 }
             }
             TxtAnswer::Missing => missing.push(server.clone()),
-            TxtAnswer::TempFail(why) => silent.push(format!("{server} ({why})")),
+            TxtAnswer::TempFail(reason) => silent.push(format!("{server} ({reason})")),
         }
     }
-    let present = same.len() == said.len() && !said.is_empty();
+    let present = same.len() == responses.len() && !responses.is_empty();
     let denied = !revoked.is_empty() || !other.is_empty() || !missing.is_empty();
     let record = match (present, denied) {
-        (true, _) => Record::Present,
-        (_, true) => Record::Absent,
-        _ => Record::Unknown,
+        (true, _) => RecordStatus::Present,
+        (_, true) => RecordStatus::Absent,
+        _ => RecordStatus::Unknown,
     };
     let state = match record {
-        Record::Present => DnsState::Present,
-        Record::Unknown => DnsState::Unknown,
-        Record::Absent if other.is_empty() && revoked.is_empty() => DnsState::Missing,
-        Record::Absent => DnsState::Mismatch,
+        RecordStatus::Present => DnsState::Present,
+        RecordStatus::Unknown => DnsState::Unknown,
+        RecordStatus::Absent if other.is_empty() && revoked.is_empty() => DnsState::Missing,
+        RecordStatus::Absent => DnsState::Mismatch,
     };
     let void = match () {
         () if !same.is_empty() || !other.is_empty() => DnsState::Mismatch,
-        () if !silent.is_empty() || said.is_empty() => DnsState::Unknown,
+        () if !silent.is_empty() || responses.is_empty() => DnsState::Unknown,
         () if !revoked.is_empty() => DnsState::Present,
         () => DnsState::Missing,
     };
@@ -181,7 +181,7 @@ pub fn judge(key: &PublicKey, said: &[(String, TxtAnswer)]) -> Found {
                 .map(|server| format!("{server} {what}")),
         );
     }
-    Found {
+    RecordCheck {
         record,
         state,
         revoked: void,

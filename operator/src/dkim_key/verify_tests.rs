@@ -13,7 +13,7 @@ mod knot;
 fn key() -> PublicKey {
     PublicKey {
         algorithm: DkimAlgorithm::Ed25519,
-        octets: vec![7; 32],
+        bytes: vec![7; 32],
     }
 }
 
@@ -24,82 +24,82 @@ fn found(texts: &[&str]) -> TxtAnswer {
     }
 }
 
-fn judged(said: &[TxtAnswer]) -> (Record, DnsState, DnsState) {
-    let said: Vec<(String, TxtAnswer)> = said
+fn judged(responses: &[TxtAnswer]) -> (RecordStatus, DnsState, DnsState) {
+    let responses: Vec<(String, TxtAnswer)> = responses
         .iter()
         .enumerate()
-        .map(|(n, said)| (format!("ns{n}"), said.clone()))
+        .map(|(n, responses)| (format!("ns{n}"), responses.clone()))
         .collect();
-    let found = judge(&key(), &said);
+    let found = evaluate_responses(&key(), &responses);
     (found.record, found.state, found.revoked)
 }
 
 #[test]
-fn one_server_that_denies_outweighs_all_and_one_that_is_silent_proves_nothing() {
+fn one_denial_means_absent_and_a_timeout_means_unknown() {
     let record = key().record();
     let same = found(&[&record]);
     let silent = TxtAnswer::TempFail("no answer for 3 s".into());
     let missing = TxtAnswer::Missing;
     let void = found(&["v=DKIM1; p="]);
     let twice = found(&[&record, &record]);
-    for (said, expected) in [
+    for (responses, expected) in [
         (
             vec![same.clone(), same.clone()],
-            (Record::Present, DnsState::Present, DnsState::Mismatch),
+            (RecordStatus::Present, DnsState::Present, DnsState::Mismatch),
         ),
         (
             vec![same.clone(), silent.clone()],
-            (Record::Unknown, DnsState::Unknown, DnsState::Mismatch),
+            (RecordStatus::Unknown, DnsState::Unknown, DnsState::Mismatch),
         ),
         (
             vec![silent.clone()],
-            (Record::Unknown, DnsState::Unknown, DnsState::Unknown),
+            (RecordStatus::Unknown, DnsState::Unknown, DnsState::Unknown),
         ),
         (
             vec![],
-            (Record::Unknown, DnsState::Unknown, DnsState::Unknown),
+            (RecordStatus::Unknown, DnsState::Unknown, DnsState::Unknown),
         ),
         (
             vec![same.clone(), missing.clone()],
-            (Record::Absent, DnsState::Missing, DnsState::Mismatch),
+            (RecordStatus::Absent, DnsState::Missing, DnsState::Mismatch),
         ),
         (
             vec![silent, missing.clone()],
-            (Record::Absent, DnsState::Missing, DnsState::Unknown),
+            (RecordStatus::Absent, DnsState::Missing, DnsState::Unknown),
         ),
         (
             vec![missing.clone()],
-            (Record::Absent, DnsState::Missing, DnsState::Missing),
+            (RecordStatus::Absent, DnsState::Missing, DnsState::Missing),
         ),
         (
             vec![void, missing],
-            (Record::Absent, DnsState::Mismatch, DnsState::Present),
+            (RecordStatus::Absent, DnsState::Mismatch, DnsState::Present),
         ),
         (
             vec![found(&["v=spf1 -all"]), same],
-            (Record::Absent, DnsState::Mismatch, DnsState::Mismatch),
+            (RecordStatus::Absent, DnsState::Mismatch, DnsState::Mismatch),
         ),
         (
             vec![twice],
-            (Record::Absent, DnsState::Mismatch, DnsState::Mismatch),
+            (RecordStatus::Absent, DnsState::Mismatch, DnsState::Mismatch),
         ),
     ] {
-        assert_eq!(judged(&said), expected, "{said:?}");
+        assert_eq!(judged(&responses), expected, "{responses:?}");
     }
 }
 
 #[test]
-fn a_look_is_good_for_the_same_question_only() {
-    let looks = Looks::default();
-    let found = judge(&key(), &[("ns".into(), TxtAnswer::Missing)]);
+fn cached_check_matches_only_the_same_query() {
+    let looks = RecordCheckCache::default();
+    let found = evaluate_responses(&key(), &[("ns".into(), TxtAnswer::Missing)]);
     let (age, check) = (Duration::from_secs(60), KeyCheck::Authoritative);
-    looks.note("a".into(), key(), check, found.clone());
+    looks.insert("a".into(), key(), check, found.clone());
     assert_eq!(looks.recent("a", &key(), check, age), Some(found));
     assert_eq!(looks.recent("b", &key(), check, age), None);
     assert_eq!(looks.recent("a", &key(), KeyCheck::Resolver, age), None);
     assert_eq!(looks.recent("a", &key(), check, Duration::ZERO), None);
     let other = PublicKey {
-        octets: vec![8; 32],
+        bytes: vec![8; 32],
         ..key()
     };
     assert_eq!(looks.recent("a", &other, check, age), None);
@@ -117,7 +117,7 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
         return;
     };
     let private = generate(DkimAlgorithm::RSA2048).expect("a key");
-    let public = PublicKey::of_private(&private).expect("its public half");
+    let public = PublicKey::from_private(&private).expect("its public half");
     let name = resource::dkim::record_name("pr20260101a", "example.test");
     let record = |text: &str| {
         format!(
@@ -130,43 +130,43 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
         "@ 60 NS ns1.example.test.\n@ 60 NS ns2.example.test.\nns1 A 127.0.0.1\nns2 A 127.0.0.2\n";
     let mut first = knot::Knot::start(SERVERS[0], port, &[("example.test", zone)]);
     let mut second = knot::Knot::start(SERVERS[1], port, &[("example.test", zone)]);
-    let authorities = Authorities::with_name_servers(&[(SERVERS[0], port).into()])
+    let authorities = AuthoritativeResolver::with_name_servers(&[(SERVERS[0], port).into()])
         .expect("one resolver")
         .at_port(port);
-    let look = async || look(&authorities, KeyCheck::Authoritative, &name, &public).await;
+    let look = async || check_record(&authorities, KeyCheck::Authoritative, &name, &public).await;
 
     let none = look().await;
     assert_eq!(
         (none.record, none.state),
-        (Record::Absent, DnsState::Missing),
+        (RecordStatus::Absent, DnsState::Missing),
         "{none:?}"
     );
     let with = format!("{zone}{}\n", record(&public.record()));
     first.zone("example.test", &with);
     let half = look().await;
-    assert_eq!(half.record, Record::Absent, "{half:?}");
+    assert_eq!(half.record, RecordStatus::Absent, "{half:?}");
     second.zone("example.test", &with);
     let both = look().await;
     assert_eq!(
         (both.record, both.ttl),
-        (Record::Present, Some(300)),
+        (RecordStatus::Present, Some(300)),
         "{both:?}"
     );
     let resolved = verify_by_resolver(&authorities, &name, &public).await;
-    assert_eq!(resolved, Record::Present);
+    assert_eq!(resolved, RecordStatus::Present);
 
     second.end();
     let silent = look().await;
     assert_eq!(
         (silent.record, silent.state),
-        (Record::Unknown, DnsState::Unknown),
+        (RecordStatus::Unknown, DnsState::Unknown),
         "{silent:?}"
     );
     second = knot::Knot::start(SERVERS[1], port, &[]);
     let lame = look().await;
     assert_eq!(
         lame.record,
-        Record::Unknown,
+        RecordStatus::Unknown,
         "a server that refuses denies nothing: {lame:?}"
     );
     drop(second);
@@ -176,13 +176,17 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
     let void = look().await;
     assert_eq!(
         (void.record, void.revoked),
-        (Record::Absent, DnsState::Present),
+        (RecordStatus::Absent, DnsState::Present),
         "{void:?}"
     );
 }
 
-async fn verify_by_resolver(authorities: &Authorities, name: &str, key: &PublicKey) -> Record {
-    look(authorities, KeyCheck::Resolver, name, key)
+async fn verify_by_resolver(
+    authorities: &AuthoritativeResolver,
+    name: &str,
+    key: &PublicKey,
+) -> RecordStatus {
+    check_record(authorities, KeyCheck::Resolver, name, key)
         .await
         .record
 }
@@ -190,14 +194,17 @@ async fn verify_by_resolver(authorities: &Authorities, name: &str, key: &PublicK
 #[test]
 fn the_public_key_of_an_observed_record_is_shown() {
     let record = key().record();
-    let said = [("ns".to_owned(), found(&[&record]))];
-    assert_eq!(judge(&key(), &said).observed, [record]);
+    let responses = [("ns".to_owned(), found(&[&record]))];
+    assert_eq!(evaluate_responses(&key(), &responses).observed, [record]);
 }
 
 #[test]
-fn what_a_name_server_says_is_escaped() {
-    let said = [("ns".to_owned(), found(&["a\u{202e}\x1bb"]))];
-    assert_eq!(judge(&key(), &said).observed, [r"a\u{202e}\u{1b}b"]);
+fn observed_txt_values_are_escaped() {
+    let responses = [("ns".to_owned(), found(&["a\u{202e}\x1bb"]))];
+    assert_eq!(
+        evaluate_responses(&key(), &responses).observed,
+        [r"a\u{202e}\u{1b}b"]
+    );
 }
 
 #[tokio::test]
@@ -222,14 +229,14 @@ async fn a_zone_cannot_multiply_queries_or_send_them_to_a_forbidden_address() {
             &[("a.test", &zone("b.test")), ("b.test", &zone("a.test"))],
         )
     });
-    let authorities = Authorities::with_name_servers(&[(SERVERS[0], port).into()]);
+    let authorities = AuthoritativeResolver::with_name_servers(&[(SERVERS[0], port).into()]);
     let authorities = authorities.expect("one resolver").at_port(port);
-    let said = authorities.txt("x0.a.test").await;
-    assert!((2..16).contains(&said.len()), "{said:?}");
+    let responses = authorities.txt("x0.a.test").await;
+    assert!((2..16).contains(&responses.len()), "{responses:?}");
 
     let restricted = authorities.restricted_to(|address| address == SERVERS[0]);
-    let said = restricted.txt("absent.a.test").await;
+    let responses = restricted.txt("absent.a.test").await;
     let refused = TxtAnswer::TempFail("its address is not allowed".into());
-    let answers: Vec<&TxtAnswer> = said.iter().map(|(_, answer)| answer).collect();
+    let answers: Vec<&TxtAnswer> = responses.iter().map(|(_, answer)| answer).collect();
     assert_eq!(answers, [&TxtAnswer::Missing, &refused]);
 }

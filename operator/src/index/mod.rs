@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 mod secrets;
 
-use secrets::Versions;
+use secrets::SecretVersions;
 
 /// Each wake-up restarts a controller's debounce timer. Without a longer pause between them, a
 /// tenant who keeps changing a resource would postpone every reconcile for ever.
@@ -45,7 +45,7 @@ pub struct Index {
     /// All delivery pools: their smart hosts are logged in to.
     pub pools: Store<DeliveryPool>,
     /// The Secrets that resources name.
-    pub secrets: Arc<Versions>,
+    pub secrets: Arc<SecretVersions>,
 }
 
 impl Index {
@@ -78,7 +78,7 @@ pub struct Kinds {
 
 /// Begins to follow; `secrets`: the events of all Secrets, without what they hold. The stream says that something changed that the
 /// nodes, or a domain's conditions, depend on; several changes may be one.
-pub fn follow(
+pub fn start_watches(
     kinds: Kinds,
     secrets: impl Stream<Item = watcher::Result<Event<PartialObjectMeta<Secret>>>> + Send + 'static,
     config: watcher::Config,
@@ -86,25 +86,25 @@ pub fn follow(
     // One is enough: who is woken looks at everything.
     let (wake, woken) = mpsc::channel(1);
     let index = Index {
-        domains: one(kinds.domains, config.clone(), wake.clone(), of_domain),
-        keys: one(kinds.keys, config.clone(), wake.clone(), of_key),
+        domains: watch_kind(kinds.domains, config.clone(), wake.clone(), hash_domain),
+        keys: watch_kind(kinds.keys, config.clone(), wake.clone(), hash_key),
         has_accounts: kinds.accounts.is_some(),
         accounts: match kinds.accounts {
-            Some(accounts) => one(accounts, config.clone(), wake.clone(), of_spec),
+            Some(accounts) => watch_kind(accounts, config.clone(), wake.clone(), hash_spec),
             // Nobody writes it, so nobody waits for it.
             None => reflector::store().0,
         },
         has_sinks: kinds.sinks.is_some(),
         sinks: match kinds.sinks {
-            Some(sinks) => one(sinks, config.clone(), wake.clone(), of_spec),
+            Some(sinks) => watch_kind(sinks, config.clone(), wake.clone(), hash_spec),
             None => reflector::store().0,
         },
-        pools: one(kinds.pools, config, wake.clone(), of_spec),
+        pools: watch_kind(kinds.pools, config, wake.clone(), hash_spec),
         secrets: Arc::default(),
     };
     let versions = index.secrets.clone();
     tokio::spawn(wake_on("Secret", secrets, wake, move |event| {
-        versions.note(event)
+        versions.record(event)
     }));
     (index, paced(woken))
 }
@@ -118,11 +118,11 @@ fn paced(woken: mpsc::Receiver<()>) -> impl Stream<Item = ()> + Send + 'static {
     })
 }
 
-fn one<K>(
+fn watch_kind<K>(
     api: Api<K>,
     config: watcher::Config,
     wake: mpsc::Sender<()>,
-    what_counts: fn(&K) -> u64,
+    hash_relevant: fn(&K) -> u64,
 ) -> Store<K>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -134,11 +134,11 @@ where
         + 'static,
 {
     let (reader, writer) = reflector::store();
-    let changes = Changes(Arc::default(), what_counts);
+    let changes = ChangeTracker(Arc::default(), hash_relevant);
     let events = reflector::reflector(writer, watcher::watcher(api, config).default_backoff());
     let kind = K::kind(&()).into_owned();
     tokio::spawn(wake_on(kind, events, wake, move |event| {
-        changes.note(event)
+        changes.record(event)
     }));
     reader
 }
@@ -148,13 +148,13 @@ async fn wake_on<K>(
     kind: impl std::fmt::Display,
     events: impl Stream<Item = watcher::Result<Event<K>>>,
     wake: mpsc::Sender<()>,
-    counts: impl Fn(&Event<K>) -> bool,
+    is_relevant: impl Fn(&Event<K>) -> bool,
 ) {
     let mut events = std::pin::pin!(events);
     while let Some(event) = events.next().await {
         match event {
             // Full: somebody will look anyway.
-            Ok(event) if counts(&event) => drop(wake.try_send(())),
+            Ok(event) if is_relevant(&event) => drop(wake.try_send(())),
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%kind, %error, "cannot watch; it is tried again");
@@ -164,11 +164,11 @@ async fn wake_on<K>(
 }
 
 /// What counted of each object when it was seen last.
-struct Changes<K>(Arc<Mutex<HashMap<String, u64>>>, fn(&K) -> u64);
+struct ChangeTracker<K>(Arc<Mutex<HashMap<String, u64>>>, fn(&K) -> u64);
 
-impl<K: Resource<DynamicType = ()>> Changes<K> {
+impl<K: Resource<DynamicType = ()>> ChangeTracker<K> {
     /// The event changes something that counts.
-    fn note(&self, event: &Event<K>) -> bool {
+    fn record(&self, event: &Event<K>) -> bool {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = |object: &K| {
             format!(
@@ -206,7 +206,7 @@ fn digest(value: impl Hash) -> u64 {
 }
 
 /// Spec, whether it is going, and the conditions of others that its own depend on.
-fn of_domain(domain: &RelayDomain) -> u64 {
+fn hash_domain(domain: &RelayDomain) -> u64 {
     let conditions = domain.status.iter().flat_map(|status| &status.conditions);
     let others: Vec<String> = conditions
         .filter(|condition| ["DKIMReady", "OwnershipVerified"].contains(&condition.type_.as_str()))
@@ -222,7 +222,7 @@ fn of_domain(domain: &RelayDomain) -> u64 {
 }
 
 /// Spec, and whether it is going: its status is written by who looks at it.
-fn of_spec<K: Resource>(object: &K) -> u64 {
+fn hash_spec<K: Resource>(object: &K) -> u64 {
     let meta = object.meta();
     digest((
         &meta.uid,
@@ -239,7 +239,7 @@ pub fn smart_host_logins(pool: &DeliveryPool) -> impl Iterator<Item = &SmartHost
 }
 
 /// Where it is, whether it was taken back, and which key it is.
-fn of_key(key: &DkimKey) -> u64 {
+fn hash_key(key: &DkimKey) -> u64 {
     let status = key.status.as_ref();
     let record = status
         .and_then(|status| status.record.as_ref())
@@ -262,21 +262,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_write_of_a_domain_wakes_nobody_unless_it_counts() {
+    fn irrelevant_status_changes_cause_no_wakeup() {
         let spec = serde_json::from_value(serde_json::json!({"domain": "a.test", "inbound": {}}));
         let mut domain = RelayDomain::new("a", spec.expect("good"));
-        let changes = Changes(Arc::default(), of_domain);
-        assert!(changes.note(&Event::Apply(domain.clone())));
+        let changes = ChangeTracker(Arc::default(), hash_domain);
+        assert!(changes.record(&Event::Apply(domain.clone())));
         domain.status = Some(resource::RelayDomainStatus {
             active_selectors: vec!["x".into()],
             ..Default::default()
         });
-        assert!(!changes.note(&Event::Apply(domain.clone())));
+        assert!(!changes.record(&Event::Apply(domain.clone())));
         domain.metadata.generation = Some(2);
-        assert!(changes.note(&Event::Apply(domain.clone())));
-        assert!(changes.note(&Event::Delete(domain.clone())));
+        assert!(changes.record(&Event::Apply(domain.clone())));
+        assert!(changes.record(&Event::Delete(domain.clone())));
         assert!(
-            changes.note(&Event::Apply(domain)),
+            changes.record(&Event::Apply(domain)),
             "one that comes back is new"
         );
     }

@@ -9,51 +9,51 @@ use kube::api::PartialObjectMeta;
 use kube::runtime::watcher::Event;
 
 /// Namespace and name of a Secret.
-type Place = (String, String);
+type SecretKey = (String, String);
 
 /// Which version of each named Secret was seen last.
 #[derive(Debug, Default)]
-pub struct Versions(Mutex<Seen>);
+pub struct SecretVersions(Mutex<TrackedSecrets>);
 
 #[derive(Debug, Default)]
-struct Seen {
+struct TrackedSecrets {
     /// Those that somebody named.
-    named: HashMap<Place, Version>,
+    named: HashMap<SecretKey, Version>,
     /// Those of them that are in the list that is coming, while one comes.
-    listed: HashSet<Place>,
+    listed: HashSet<SecretKey>,
 }
 
 /// A named Secret as the watch saw it last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Version {
     /// It did not change since it was named first.
-    Unheard,
+    NoEventYet,
     /// Its `resourceVersion`.
     Of(String),
     /// It is not there.
     Gone,
 }
 
-impl Versions {
+impl SecretVersions {
     /// What was read of a Secret is still what it holds; `read`: its version then, `None` if it was not there. From the first question on
     /// its changes are heard.
-    pub fn is_current(&self, place: Place, read: Option<&str>) -> bool {
+    pub fn is_current(&self, place: SecretKey, read: Option<&str>) -> bool {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match seen.named.entry(place).or_insert(Version::Unheard) {
-            Version::Unheard => true,
+        match seen.named.entry(place).or_insert(Version::NoEventYet) {
+            Version::NoEventYet => true,
             Version::Of(version) => read == Some(version),
             Version::Gone => read.is_none(),
         }
     }
 
     /// Takes an event of the watch; says whether it changes a Secret that somebody named.
-    pub fn note(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
+    pub fn record(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Seen { named, listed } = &mut *seen;
+        let TrackedSecrets { named, listed } = &mut *seen;
         let place = |secret: &PartialObjectMeta<Secret>| {
             (secret.namespace().unwrap_or_default(), secret.name_any())
         };
-        let mut set = |place: &Place, version: Version| match named.get_mut(place) {
+        let mut set = |place: &SecretKey, version: Version| match named.get_mut(place) {
             Some(known) if *known != version => {
                 *known = version;
                 true
@@ -102,44 +102,44 @@ mod tests {
         meta.into_response_partial()
     }
 
-    fn named(name: &str) -> Place {
+    fn named(name: &str) -> SecretKey {
         ("shop".into(), name.into())
     }
 
     #[test]
-    fn a_secret_is_read_again_when_it_changed_or_went_and_others_wake_nobody() {
-        let versions = Versions::default();
-        assert!(!versions.note(&Event::Apply(secret("a", "1"))));
+    fn only_changes_to_referenced_secrets_cause_a_reread() {
+        let versions = SecretVersions::default();
+        assert!(!versions.record(&Event::Apply(secret("a", "1"))));
         assert!(versions.is_current(named("a"), Some("1")));
         // The watch may be behind who read it.
-        assert!(versions.note(&Event::Apply(secret("a", "1"))));
+        assert!(versions.record(&Event::Apply(secret("a", "1"))));
         assert!(versions.is_current(named("a"), Some("1")));
-        assert!(versions.note(&Event::Apply(secret("a", "2"))));
+        assert!(versions.record(&Event::Apply(secret("a", "2"))));
         assert!(!versions.is_current(named("a"), Some("1")));
         assert!(versions.is_current(named("a"), Some("2")));
-        assert!(!versions.note(&Event::Apply(secret("b", "9"))));
-        assert!(versions.note(&Event::Delete(secret("a", "3"))));
+        assert!(!versions.record(&Event::Apply(secret("b", "9"))));
+        assert!(versions.record(&Event::Delete(secret("a", "3"))));
         assert!(!versions.is_current(named("a"), Some("2")));
         assert!(versions.is_current(named("a"), None));
     }
 
     #[test]
-    fn what_changed_while_nothing_was_heard_comes_with_the_next_list() {
-        let versions = Versions::default();
+    fn relist_detects_missed_changes() {
+        let versions = SecretVersions::default();
         for name in ["a", "b", "c"] {
             versions.is_current(named(name), Some("1"));
-            versions.note(&Event::Apply(secret(name, "1")));
+            versions.record(&Event::Apply(secret(name, "1")));
         }
-        assert!(!versions.note(&Event::Init));
-        assert!(!versions.note(&Event::InitApply(secret("a", "1"))));
-        assert!(versions.note(&Event::InitApply(secret("b", "2"))));
-        assert!(versions.note(&Event::InitDone));
+        assert!(!versions.record(&Event::Init));
+        assert!(!versions.record(&Event::InitApply(secret("a", "1"))));
+        assert!(versions.record(&Event::InitApply(secret("b", "2"))));
+        assert!(versions.record(&Event::InitDone));
         assert!(versions.is_current(named("a"), Some("1")));
         assert!(!versions.is_current(named("b"), Some("1")));
         assert!(!versions.is_current(named("c"), Some("1")));
-        versions.note(&Event::Init);
-        versions.note(&Event::InitApply(secret("a", "1")));
-        versions.note(&Event::InitApply(secret("b", "2")));
-        assert!(!versions.note(&Event::InitDone), "it was gone before");
+        versions.record(&Event::Init);
+        versions.record(&Event::InitApply(secret("a", "1")));
+        versions.record(&Event::InitApply(secret("b", "2")));
+        assert!(!versions.record(&Event::InitDone), "it was gone before");
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use authority::{Ca, Phase, Source, State, Step, decide};
+use authority::{Ca, CaState, Phase, Source, Step, decide};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
@@ -14,12 +14,12 @@ use resource::RelayCluster;
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::{fail_point, lookup, names, pki, place};
+use crate::{fail_point, lookup, names, namespace_and_name, pki};
 
 mod nodes;
 mod status;
 
-pub use status::{Status, Waits};
+pub use status::{RotationWaits, Status};
 
 /// Longest value of the annotation that requests a rotation, characters: `status.caRotation` repeats it.
 const REQUEST_CHARACTERS_MAX: usize = 253;
@@ -30,7 +30,7 @@ pub async fn reconcile(
     cluster: &RelayCluster,
     outlives: Option<String>,
 ) -> Result<Status, Error> {
-    let (namespace, name) = place(cluster)?;
+    let (namespace, name) = namespace_and_name(cluster)?;
     let client = &context.client;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     let found = secrets.get_opt(&names::ca_secret(name)).await?;
@@ -39,8 +39,8 @@ pub async fn reconcile(
         .annotations()
         .get(names::ROTATE_CA)
         .map(String::as_str);
-    let source = match refusal(cluster, found.as_ref(), request) {
-        Some(why) => Source::Unusable(why),
+    let source = match rotation_blocker(cluster, found.as_ref(), request) {
+        Some(reason) => Source::Unusable(reason),
         None => read_source(&secrets, cluster, &domain).await?,
     };
     let paused = cluster.spec.paused;
@@ -59,7 +59,7 @@ pub async fn reconcile(
                 Source::Imported(ca) => ca.clone(),
                 Source::Unusable(_) => return Ok(status),
             };
-            let first = State {
+            let first = CaState {
                 signer,
                 phase: Phase::Stable,
                 request: request.map(str::to_owned),
@@ -73,10 +73,10 @@ pub async fn reconcile(
     if paused {
         return Ok(status);
     }
-    pki::restate_owner(&secrets, &secret, cluster, cluster.spec.deletion_policy).await?;
+    pki::sync_owner(&secrets, &secret, cluster, cluster.spec.deletion_policy).await?;
 
     let seen = match state.phase {
-        Phase::Stable => nodes::Seen::default(),
+        Phase::Stable => nodes::ObservedNodes::default(),
         _ => nodes::observe(client, namespace, name, &state).await?,
     };
     let next = match decide(
@@ -107,7 +107,7 @@ pub async fn reconcile(
     fail_point::after("ca-step");
     let (_, text) = status::describe(&next.phase);
     tracing::info!(namespace, cluster = name, "{text}");
-    context.tell(cluster, "CARotation", text.to_owned()).await;
+    context.info(cluster, "CARotation", text.to_owned()).await;
     status.state = Some(next);
     Ok(status)
 }
@@ -127,7 +127,7 @@ fn generate(cluster: &RelayCluster, domain: &str, extra: Duration) -> Result<Ca,
 }
 
 /// Why no rotation may begin, whatever the new CA would be.
-fn refusal(
+fn rotation_blocker(
     cluster: &RelayCluster,
     stored: Option<&Secret>,
     request: Option<&str>,
@@ -161,7 +161,7 @@ async fn read_source(
     let Some(own) = &cluster.spec.internal_tls.ca_secret_name else {
         return Ok(Source::Generated);
     };
-    let (namespace, _) = place(cluster)?;
+    let (namespace, _) = namespace_and_name(cluster)?;
     let imported = match lookup::get(secrets, own).await? {
         Some(found) => Ca::import(&pki::entries(&found), domain, SystemTime::now()),
         None => Err(format!(
@@ -170,8 +170,8 @@ async fn read_source(
     };
     Ok(match imported {
         Ok(ca) => Source::Imported(ca),
-        Err(why) => Source::Unusable(format!(
-            "the Secret {own} of internalTLS.caSecretName cannot be used: {why}"
+        Err(reason) => Source::Unusable(format!(
+            "the Secret {own} of internalTLS.caSecretName cannot be used: {reason}"
         )),
     })
 }
@@ -194,18 +194,21 @@ mod tests {
     }
 
     #[test]
-    fn no_rotation_begins_in_a_secret_that_somebody_else_writes_or_for_an_overlong_request() {
+    fn foreign_secret_or_overlong_request_blocks_rotation() {
         let mut cluster = RelayCluster::new("relay", RelayClusterSpec::default());
         for (kind, refused) in [("RelayCluster", false), ("SealedSecret", true)] {
             let owner = json!({"apiVersion": "v1", "kind": kind, "name": "a", "uid": "1", "controller": true});
             let secret: Secret =
                 serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
-            assert_eq!(refusal(&cluster, Some(&secret), None).is_some(), refused);
+            assert_eq!(
+                rotation_blocker(&cluster, Some(&secret), None).is_some(),
+                refused
+            );
         }
         let long = "x".repeat(REQUEST_CHARACTERS_MAX + 1);
-        assert!(refusal(&cluster, None, Some(&long)).is_some());
-        assert!(refusal(&cluster, None, Some(&long[1..])).is_none());
+        assert!(rotation_blocker(&cluster, None, Some(&long)).is_some());
+        assert!(rotation_blocker(&cluster, None, Some(&long[1..])).is_none());
         cluster.spec.internal_tls.ca_secret_name = Some("relay-ca".into());
-        assert!(refusal(&cluster, None, None).is_some());
+        assert!(rotation_blocker(&cluster, None, None).is_some());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use authority::{Answer, Leaf, Loaded, Mark, Node, Obstacle, State};
+use authority::{CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, Obstacle};
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -14,13 +14,13 @@ use crate::error::Error;
 use crate::{names, pki};
 
 /// Nodes that are asked at once; each takes a socket and a page of metrics in memory.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// A kubelet may see the pod's change before that of the Secret, so a pod that still lags is touched again after this time.
-const TOUCH_AGAIN: SignedDuration = SignedDuration::from_secs(15);
+const REANNOTATE_AFTER: SignedDuration = SignedDuration::from_secs(15);
 
 /// The nodes of a cluster at one moment.
 #[derive(Default)]
-pub struct Seen {
+pub struct ObservedNodes {
     pods: Vec<Pod>,
     /// What each has loaded.
     pub nodes: Vec<Node>,
@@ -31,8 +31,8 @@ pub async fn observe(
     client: &Client,
     namespace: &str,
     cluster: &str,
-    state: &State,
-) -> Result<Seen, Error> {
+    state: &CaState,
+) -> Result<ObservedNodes, Error> {
     let labels = format!(
         "{}={cluster},app.kubernetes.io/managed-by={}",
         names::CLUSTER,
@@ -48,18 +48,18 @@ pub async fn observe(
     let leaves = secrets.list(&selected).await?.items;
     let issuer = pki::issuer(&state.signer.certificate);
     let mut nodes = Vec::new();
-    for batch in pods.chunks(AT_ONCE) {
-        let asked: Vec<_> = batch.iter().map(ask).collect();
-        let answers = join_all(asked).await;
+    for batch in pods.chunks(CONCURRENCY) {
+        let queries: Vec<_> = batch.iter().map(query_pod).collect();
+        let answers = join_all(queries).await;
         for (pod, answer) in batch.iter().zip(answers) {
             nodes.push(Node {
                 name: pod.name_any(),
                 leaf: leaf(pod, &leaves, &issuer),
-                answer,
+                report: answer,
             });
         }
     }
-    Ok(Seen { pods, nodes })
+    Ok(ObservedNodes { pods, nodes })
 }
 
 fn has_ended(pod: &Pod) -> bool {
@@ -87,31 +87,31 @@ fn leaf(pod: &Pod, leaves: &[Secret], issuer: &str) -> Option<Leaf> {
         .iter()
         .find(|one| one.metadata.name.as_ref() == leaf_secret(pod))?;
     Some(Leaf {
-        mark: Mark::of_leaf(pki::certificate(secret)?)?,
+        mark: CertFingerprint::from_leaf_pem(pki::certificate(secret)?)?,
         by_signer: secret.annotations().get(names::ISSUED_BY)? == issuer,
     })
 }
 
-async fn ask(pod: &Pod) -> Answer {
+async fn query_pod(pod: &Pod) -> NodeReport {
     if pod
         .spec
         .as_ref()
         .is_none_or(|spec| spec.node_name.is_none())
     {
-        return Answer::Unscheduled;
+        return NodeReport::Unscheduled;
     }
     let ip = pod
         .status
         .as_ref()
         .and_then(|status| status.pod_ip.as_deref());
     let Some(ip) = ip.and_then(|ip| ip.parse::<IpAddr>().ok()) else {
-        return Answer::Silent("it has not started".into());
+        return NodeReport::Silent("it has not started".into());
     };
-    let loaded = Loaded::ask(SocketAddr::new(ip, names::ADMIN_PORT)).await;
-    loaded.map_or_else(Answer::Silent, Answer::Loaded)
+    let loaded = LoadedCerts::query(SocketAddr::new(ip, names::ADMIN_PORT)).await;
+    loaded.map_or_else(NodeReport::Silent, NodeReport::Loaded)
 }
 
-impl Seen {
+impl ObservedNodes {
     /// Changes an annotation of the pods that lag. Their kubelet then refreshes the volumes at once instead of in about a minute.
     pub async fn refresh_volumes(
         &self,
@@ -129,7 +129,7 @@ impl Seen {
                 .annotations()
                 .get(names::REFRESHED)
                 .and_then(|text| text.parse::<Timestamp>().ok());
-            let recent = last.is_some_and(|last| now.duration_since(last) < TOUCH_AGAIN);
+            let recent = last.is_some_and(|last| now.duration_since(last) < REANNOTATE_AFTER);
             if recent || !blocked.contains(&(name.clone(), Obstacle::NotLoaded)) {
                 continue;
             }
@@ -146,17 +146,17 @@ mod tests {
     use crate::pool::build::pki_volume;
 
     #[tokio::test]
-    async fn a_pod_is_waited_for_from_when_it_has_a_machine_until_it_has_ended() {
+    async fn pod_blocks_rotation_from_scheduling_until_exit() {
         let pod = |machine: Option<&str>, phase: &str| -> Pod {
             let spec = json!({"containers": [], "nodeName": machine, "volumes": [pki_volume("relay", "leaf")]});
             serde_json::from_value(json!({"spec": spec, "status": {"phase": phase}})).unwrap()
         };
         assert!(matches!(
-            ask(&pod(None, "Pending")).await,
-            Answer::Unscheduled
+            query_pod(&pod(None, "Pending")).await,
+            NodeReport::Unscheduled
         ));
         let starting = pod(Some("a"), "Pending");
-        assert!(matches!(ask(&starting).await, Answer::Silent(_)));
+        assert!(matches!(query_pod(&starting).await, NodeReport::Silent(_)));
         assert_eq!(leaf_secret(&starting).unwrap(), "leaf");
         assert!(!has_ended(&starting) && has_ended(&pod(Some("a"), "Failed")));
     }

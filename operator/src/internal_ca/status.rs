@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use authority::{Ca, Obstacle, Phase, Source, State};
+use authority::{Ca, CaState, Obstacle, Phase, Source};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ use crate::names;
 /// A CA counts as expiring this many seconds before its end, but never before it is due for rotation.
 const ENDS_SOON_SECONDS: i64 = 60 * 24 * 60 * 60;
 /// Nodes are asked this often while a rotation makes progress.
-const UNDER_WAY: Duration = Duration::from_secs(2);
+const ROTATION_POLL: Duration = Duration::from_secs(2);
 /// Nodes that do not answer, and the user's Secret, are tried this often.
 const POLL: Duration = Duration::from_secs(15);
 /// A rotation without progress pauses for the time that it has waited, divided by this: a short wait is hardly prolonged.
@@ -26,9 +26,9 @@ const NAMED_MAX: usize = 5;
 
 /// For each cluster whose rotation waits: for how many pods, and since when.
 #[derive(Default)]
-pub struct Waits(Mutex<HashMap<String, (usize, Instant)>>);
+pub struct RotationWaits(Mutex<HashMap<String, (usize, Instant)>>);
 
-impl Waits {
+impl RotationWaits {
     /// Records a reconcile. Returns how long the rotation has made no progress.
     pub fn record(&self, cluster: String, status: &Status, now: Instant) -> Duration {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +45,7 @@ impl Waits {
 /// The outcome of one reconcile.
 pub struct Status {
     /// `None`: the cluster has no CA.
-    pub(super) state: Option<State>,
+    pub(super) state: Option<CaState>,
     pub(super) source: Source,
     pub(super) paused: bool,
     pub(super) waits_for: Vec<(String, Obstacle)>,
@@ -75,7 +75,7 @@ impl Status {
 
     /// Adds `caRotation` to a status once a requested rotation is complete.
     pub fn with_rotation(&self, mut status: Value) -> Value {
-        if let Some(State {
+        if let Some(CaState {
             phase: Phase::Stable,
             request: Some(request),
             ..
@@ -86,7 +86,7 @@ impl Status {
         status
     }
 
-    /// When to reconcile again, at the latest after `usual`. `waited` comes from [`Waits::record`].
+    /// When to reconcile again, at the latest after `usual`. `waited` comes from [`RotationWaits::record`].
     pub fn requeue(&self, usual: Duration, waited: Duration) -> Duration {
         let rotates = !self.paused
             && self
@@ -96,11 +96,11 @@ impl Status {
         let stuck = self
             .waits_for
             .iter()
-            .any(|(_, why)| matches!(why, Obstacle::Silent(_) | Obstacle::Ambiguous));
+            .any(|(_, cause)| matches!(cause, Obstacle::Silent(_) | Obstacle::Ambiguous));
         match (rotates, &self.source) {
             (false, Source::Generated) => usual,
             (true, _) if !stuck => {
-                usual.min((waited / BACKOFF_DIVISOR).clamp(UNDER_WAY, BACKOFF_MAX))
+                usual.min((waited / BACKOFF_DIVISOR).clamp(ROTATION_POLL, BACKOFF_MAX))
             }
             _ => usual.min(POLL),
         }
@@ -108,8 +108,8 @@ impl Status {
 
     fn condition(&self, cluster: &str, now: i64) -> (bool, Reason, String) {
         let Some(state) = &self.state else {
-            if let Source::Unusable(why) = &self.source {
-                return (false, Reason::CASourceUnusable, why.clone());
+            if let Source::Unusable(cause) = &self.source {
+                return (false, Reason::CASourceUnusable, cause.clone());
             }
             let secret = names::ca_secret(cluster);
             let text = format!(
@@ -126,7 +126,7 @@ impl Status {
                 self.waits_for
                     .iter()
                     .take(NAMED_MAX)
-                    .map(|(pod, why)| format!("{pod} {why}")),
+                    .map(|(pod, cause)| format!("{pod} {cause}")),
             );
             if self.waits_for.len() > NAMED_MAX {
                 parts.push(format!("{} pods are awaited in all", self.waits_for.len()));
@@ -141,11 +141,11 @@ impl Status {
             .strftime("%F")
             .to_string();
         let remedy = match &self.source {
-            Source::Unusable(why) => {
+            Source::Unusable(cause) => {
                 return (
                     valid,
                     Reason::CASourceUnusable,
-                    format!("{why}. Nodes keep their CA, whose expiry is {day}"),
+                    format!("{cause}. Nodes keep their CA, whose expiry is {day}"),
                 );
             }
             _ if self.paused => "it is not rotated until you set paused: false",
@@ -206,7 +206,7 @@ mod tests {
 
     fn status(life: u32, phase: Phase) -> Status {
         let signer = Ca::generate("relay.mail", SystemTime::now(), days(life)).unwrap();
-        let state = State {
+        let state = CaState {
             signer,
             phase,
             request: Some("1".into()),
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_rotation_backs_off_until_it_makes_progress() {
-        let (waits, start) = (Waits::default(), Instant::now());
+        let (waits, start) = (RotationWaits::default(), Instant::now());
         let mut status = status(365, Phase::Retiring);
         for (second, pods, expected) in [
             (0, 2, 2),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_names_whom_it_waits_for_and_is_confirmed_only_at_its_end() {
+    fn rotation_status_names_pending_pods_until_complete() {
         let mut waiting = status(365, Phase::Retiring);
         waiting.waits_for = vec![("edge-1".into(), Obstacle::Silent("refused".into()))];
         let (good, _, text) = waiting.condition("relay", 0);

@@ -21,7 +21,7 @@ const PROXIES: [&str; 3] = [
 
 /// Why a load balancer hides the addresses of clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hidden {
+pub enum AddressHiding {
     /// AWS annotations without a class or type, or a Classic Load Balancer that already exists.
     Classic,
     /// An NLB whose target group does not preserve client addresses.
@@ -32,19 +32,22 @@ pub enum Hidden {
     Proxy,
 }
 
-impl Hidden {
+impl AddressHiding {
     /// Examines the `declared` Service, and the `existing` one if there is one.
-    pub fn detect(declared: &resource::Service, existing: Option<&Service>) -> Option<Hidden> {
+    pub fn detect(
+        declared: &resource::Service,
+        existing: Option<&Service>,
+    ) -> Option<AddressHiding> {
         if declared.type_ != ServiceType::LoadBalancer {
             return None;
         }
         let annotations = &declared.annotations;
         let uses = |prefix: &str| annotations.keys().any(|key| key.starts_with(prefix));
         if PROXIES.into_iter().any(uses) {
-            return Some(Hidden::Proxy);
+            return Some(AddressHiding::Proxy);
         }
         if existing.is_some_and(has_classic_balancer) {
-            return Some(Hidden::Classic);
+            return Some(AddressHiding::Classic);
         }
         // The class of a LoadBalancer cannot be changed, and AWS's webhook may have set it.
         let class = existing
@@ -56,7 +59,7 @@ impl Hidden {
         let aws = |name: &str| annotations.get(&format!("{AWS}{name}")).map(String::as_str);
         let has_type = matches!(aws("type"), Some("external" | "nlb" | "nlb-ip"));
         if uses(AWS) && class.is_none() && !has_type {
-            return Some(Hidden::Classic);
+            return Some(AddressHiding::Classic);
         }
         let ip_targets = match aws("nlb-target-type") {
             Some(target_type) => target_type == "ip",
@@ -64,31 +67,31 @@ impl Hidden {
         };
         let preserved = aws("target-group-attributes").and_then(preserves_client_ip);
         if !preserved.unwrap_or(!ip_targets) {
-            return Some(Hidden::NotPreserved);
+            return Some(AddressHiding::NotPreserved);
         }
-        (aws("ip-address-type") == Some("dualstack")).then_some(Hidden::DualStack)
+        (aws("ip-address-type") == Some("dualstack")).then_some(AddressHiding::DualStack)
     }
 
     /// The cause and the remedy.
     pub fn explain(self) -> &'static str {
         match self {
-            Hidden::Classic => {
+            AddressHiding::Classic => {
                 "without service.loadBalancerClass, AWS gives the Service a Classic Load Balancer, \
                  which replaces client addresses. Set service.loadBalancerClass to \
                  service.k8s.aws/nlb. If the Service is already a LoadBalancer, set service.type \
                  to ClusterIP first, because its class cannot be changed"
             }
-            Hidden::NotPreserved => {
+            AddressHiding::NotPreserved => {
                 "the NLB does not preserve client addresses. Add preserve_client_ip.enabled=true \
                  to the annotation \
                  service.beta.kubernetes.io/aws-load-balancer-target-group-attributes"
             }
-            Hidden::DualStack => {
+            AddressHiding::DualStack => {
                 "a dual-stack NLB replaces the addresses of clients whose IP family differs from \
                  that of its targets. Use an IPv4 NLB, or the PROXY protocol with clientAddress: \
                  ProxyProtocol"
             }
-            Hidden::Proxy => {
+            AddressHiding::Proxy => {
                 "this provider's load balancers replace client addresses. Enable the PROXY \
                  protocol on the balancer and set clientAddress: ProxyProtocol"
             }
@@ -149,33 +152,53 @@ mod tests {
         let dual = ("ip-address-type", "dualstack");
         for (class, annotations, expected) in [
             (None, vec![], None),
-            (None, vec![IP, PRESERVE], Some(Hidden::Classic)),
-            (None, vec![("scheme", "internal")], Some(Hidden::Classic)),
-            (None, vec![("type", "NLB")], Some(Hidden::Classic)),
+            (None, vec![IP, PRESERVE], Some(AddressHiding::Classic)),
+            (
+                None,
+                vec![("scheme", "internal")],
+                Some(AddressHiding::Classic),
+            ),
+            (None, vec![("type", "NLB")], Some(AddressHiding::Classic)),
             (None, vec![("type", "nlb")], None),
             (None, vec![("type", "external"), IP, PRESERVE], None),
-            (None, vec![("type", "nlb-ip")], Some(Hidden::NotPreserved)),
+            (
+                None,
+                vec![("type", "nlb-ip")],
+                Some(AddressHiding::NotPreserved),
+            ),
             (NLB, vec![], None),
             (NLB, vec![IP, PRESERVE], None),
-            (NLB, vec![IP], Some(Hidden::NotPreserved)),
-            (NLB, vec![off], Some(Hidden::NotPreserved)),
-            (NLB, vec![IP, PRESERVE, dual], Some(Hidden::DualStack)),
-            (Some(AUTO_MODE_CLASS), vec![], Some(Hidden::NotPreserved)),
+            (NLB, vec![IP], Some(AddressHiding::NotPreserved)),
+            (NLB, vec![off], Some(AddressHiding::NotPreserved)),
+            (
+                NLB,
+                vec![IP, PRESERVE, dual],
+                Some(AddressHiding::DualStack),
+            ),
+            (
+                Some(AUTO_MODE_CLASS),
+                vec![],
+                Some(AddressHiding::NotPreserved),
+            ),
             (Some(AUTO_MODE_CLASS), vec![PRESERVE], None),
         ] {
             let mut service = declared(class, &annotations);
-            assert_eq!(Hidden::detect(&service, None), expected, "{service:?}");
+            assert_eq!(
+                AddressHiding::detect(&service, None),
+                expected,
+                "{service:?}"
+            );
             service.type_ = ServiceType::ClusterIP;
-            assert_eq!(Hidden::detect(&service, None), None, "{service:?}");
+            assert_eq!(AddressHiding::detect(&service, None), None, "{service:?}");
         }
     }
 
     #[test]
-    fn the_balancer_that_exists_counts_for_more_than_the_declared_one() {
+    fn existing_balancer_overrides_the_declared_one() {
         let detect = |declared: &resource::Service, spec: Value, host: &str| {
             let status = json!({"loadBalancer": {"ingress": [{"hostname": host}]}});
             let existing = serde_json::from_value(json!({"spec": spec, "status": status}));
-            Hidden::detect(declared, Some(&existing.unwrap()))
+            AddressHiding::detect(declared, Some(&existing.unwrap()))
         };
         let (with, without) = (
             declared(NLB, &[IP, PRESERVE]),
@@ -185,7 +208,7 @@ mod tests {
             json!({"type": "ClusterIP"}),
             json!({"type": "LoadBalancer"}),
         );
-        let classic = Some(Hidden::Classic);
+        let classic = Some(AddressHiding::Classic);
         assert_eq!(detect(&without, inside.clone(), ""), classic);
         assert_eq!(detect(&with, inside, ""), None);
         // The API server refuses the new class, so the old balancer stays.
@@ -202,7 +225,10 @@ mod tests {
         let mut service = declared(None, &[]);
         let location = "load-balancer.hetzner.cloud/location";
         service.annotations.insert(location.into(), "fsn1".into());
-        assert_eq!(Hidden::detect(&service, None), Some(Hidden::Proxy));
+        assert_eq!(
+            AddressHiding::detect(&service, None),
+            Some(AddressHiding::Proxy)
+        );
     }
 
     #[test]
@@ -222,6 +248,6 @@ mod tests {
             }
         }
         assert!(!service.annotations.is_empty());
-        assert_eq!(Hidden::detect(&service, None), None);
+        assert_eq!(AddressHiding::detect(&service, None), None);
     }
 }

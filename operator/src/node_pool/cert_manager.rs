@@ -37,8 +37,8 @@ pub async fn request(
     });
     let certificates = certificates(client, &name.namespace);
     match ssa::apply(&certificates, Controller::EdgePool, &object).await {
-        Ok(found) => not_ready(&found.data, found.metadata.generation).map(|why| {
-            format!("cert-manager has not issued a certificate for {hostname} ({why}); see `kubectl describe certificate {secret}`")
+        Ok(found) => not_ready(&found.data, found.metadata.generation).map(|reason| {
+            format!("cert-manager has not issued a certificate for {hostname} ({reason}); see `kubectl describe certificate {secret}`")
         }),
         Err(kube::Error::Api(status)) if status.code == 404 => {
             Some("tls.issuerRef is set, but cert-manager is not installed; install it, or name a Secret in tls.secretNames instead".into())

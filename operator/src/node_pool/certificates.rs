@@ -23,7 +23,7 @@ use crate::ssa::{self, Controller};
 use crate::{lookup, pki};
 
 /// Where a pool's certificates come from.
-pub struct Provided {
+pub struct ResolvedCertificates {
     /// The pool as its nodes get it: with all its certificates in `secretNames`, and without the fields that only the operator reads.
     pub pool: EdgePool,
     /// The Secret with the self-signed certificate, if the pool uses it.
@@ -39,7 +39,7 @@ pub async fn provide(
     cluster: &RelayCluster,
     name: &PoolName,
     running: Option<&Deployment>,
-) -> Result<Provided, Error> {
+) -> Result<ResolvedCertificates, Error> {
     let client = &context.client;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &name.namespace);
     let mounted = running.map(mounted_secrets);
@@ -68,7 +68,7 @@ pub async fn provide(
     if issued.is_none() && wants_self_signed(pool, mounted.as_deref()) {
         self_signed = Some(ensure_self_signed(&secrets, pool, name, &hosts).await?);
     }
-    Ok(Provided {
+    Ok(ResolvedCertificates {
         pool: for_nodes(pool, issued.as_deref().or(self_signed.as_deref())),
         self_signed,
         pending,
@@ -158,7 +158,7 @@ async fn ensure_self_signed(
             return Ok(secret);
         }
     }
-    let pair = self_signed::make(hosts, SystemTime::now())?;
+    let pair = self_signed::generate(hosts, SystemTime::now())?;
     let object = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls",
         "metadata": {"name": secret, "labels": name.labels(), "ownerReferences": ssa::owner(pool)},
@@ -168,7 +168,7 @@ async fn ensure_self_signed(
     Ok(secret)
 }
 
-/// See [`Provided::pool`]. The added Secret comes first, which makes it the default: it is for the pool's own hostname.
+/// See [`ResolvedCertificates::pool`]. The added Secret comes first, which makes it the default: it is for the pool's own hostname.
 fn for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
     let mut pool = pool.clone();
     pool.spec.self_signed_certificate = None;
@@ -188,21 +188,21 @@ fn for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
 }
 
 /// Looks for the pool's Secrets and sets `CertificatesReady`. Returns for each listener when the first of its certificates expires.
-pub async fn judge(
+pub async fn check_secrets(
     context: &Context,
-    provided: &Provided,
+    provided: &ResolvedCertificates,
     namespace: &str,
     conditions: &mut Conditions<'_>,
 ) -> Result<Vec<ListenerStatus>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
-    let (mut missing, mut ends) = (Vec::new(), BTreeMap::new());
+    let (mut missing, mut expiries) = (Vec::new(), BTreeMap::new());
     for name in edge::certificates(&provided.pool) {
         match lookup::get(&secrets, &name)
             .await?
             .as_ref()
             .and_then(pki::certificate)
         {
-            Some(certificate) => ends.extend(pki::ends(certificate).map(|end| (name, end))),
+            Some(certificate) => expiries.extend(pki::ends(certificate).map(|end| (name, end))),
             None => missing.push(name),
         }
     }
@@ -213,14 +213,14 @@ pub async fn judge(
         reason,
         text,
     );
-    Ok(listeners(&provided.pool, &ends))
+    Ok(listeners(&provided.pool, &expiries))
 }
 
-fn listeners(pool: &EdgePool, ends: &BTreeMap<String, Timestamp>) -> Vec<ListenerStatus> {
+fn listeners(pool: &EdgePool, expiries: &BTreeMap<String, Timestamp>) -> Vec<ListenerStatus> {
     let all = pool.spec.listeners.iter();
     all.map(|listener| {
         let names = listener.tls.iter().flat_map(|tls| &tls.secret_names);
-        let first = names.filter_map(|name| ends.get(name)).min();
+        let first = names.filter_map(|name| expiries.get(name)).min();
         ListenerStatus {
             name: listener.name.clone(),
             certificate_not_after: first.map(Timestamp::to_string),
@@ -229,11 +229,11 @@ fn listeners(pool: &EdgePool, ends: &BTreeMap<String, Timestamp>) -> Vec<Listene
     .collect()
 }
 
-fn condition(provided: &Provided, missing: &[String]) -> (Reason, String) {
+fn condition(provided: &ResolvedCertificates, missing: &[String]) -> (Reason, String) {
     const REMEDY: &str =
         "clients that verify certificates refuse it: set tls.issuerRef or tls.secretNames";
-    if let Some(why) = &provided.pending {
-        (Reason::CertificateMissing, why.clone())
+    if let Some(reason) = &provided.pending {
+        (Reason::CertificateMissing, reason.clone())
     } else if !missing.is_empty() {
         let text = format!(
             "these Secrets lack tls.crt or tls.key, so their names are not served under TLS: {}",

@@ -18,7 +18,7 @@ fn cluster() -> RelayCluster {
 }
 
 #[test]
-fn a_new_pool_gets_a_self_signed_certificate_and_a_running_one_only_on_request() {
+fn self_signed_cert_is_default_only_for_new_pools() {
     let mut plain = pool(Value::Null);
     plain.metadata.uid = Some("owner".into());
     assert!(wants_self_signed(&plain, None));
@@ -84,20 +84,20 @@ fn the_hostname_is_that_of_the_pool_the_cluster_or_the_service() {
 }
 
 #[test]
-fn a_listener_says_when_the_first_of_its_certificates_ends() {
+fn listener_status_has_earliest_expiry() {
     let pool = pool(json!({"secretNames": ["a", "b", "gone"]}));
     let at = |second| Timestamp::from_second(second).expect("a time");
     let ends = [("a".to_owned(), at(86_400)), ("b".to_owned(), at(60))];
-    let told = listeners(&pool, &ends.into());
+    let statuses = listeners(&pool, &ends.into());
     assert_eq!(
-        told[0].certificate_not_after.as_deref(),
+        statuses[0].certificate_not_after.as_deref(),
         Some("1970-01-01T00:01:00Z")
     );
 }
 
 #[test]
 fn a_pool_says_which_certificates_it_lacks() {
-    let provided = |tls| Provided {
+    let provided = |tls| ResolvedCertificates {
         pool: pool(tls),
         self_signed: None,
         pending: None,

@@ -9,18 +9,18 @@ use kube::ResourceExt;
 use resource::{ClientAddress, EdgePoolSpec, EdgePoolStatus, ServiceType};
 use serde_json::{Value, json};
 
-use super::balancer::Hidden;
+use super::balancer::AddressHiding;
 use crate::conditions::{Conditions, Reason, find};
 use crate::names::MISSING_CLIENT_ADDRESS;
 
 /// The condition that says it.
 pub const CONDITION: &str = "SourceAddressReliable";
 /// By this flag every program takes no client's address for its own.
-const HIDDEN: &str = "--clients-hidden";
+const CLIENTS_HIDDEN_FLAG: &str = "--clients-hidden";
 /// Where clients' addresses come from.
-const SOURCE: &str = "POSTROAD_CLIENT_ADDRESS";
+const SOURCE_ENV: &str = "POSTROAD_CLIENT_ADDRESS";
 /// Proxies that speak the PROXY protocol.
-const PROXIES: &str = "POSTROAD_PROXY_TRUSTED_NETWORKS";
+const PROXIES_ENV: &str = "POSTROAD_PROXY_TRUSTED_NETWORKS";
 
 /// What a pool does that does not state where addresses come from. The annotation [`MISSING_CLIENT_ADDRESS`] of its Deployment
 /// keeps it.
@@ -35,16 +35,16 @@ pub enum Missing {
 impl Missing {
     /// A Deployment without the annotation was made by an operator that is older than the field. Where somebody deleted the
     /// Deployment, the pool's status still tells an old pool from a new one.
-    pub fn of(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> Missing {
+    pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> Missing {
         let before = match deployment {
             Some(found) => {
                 let kept = found.annotations().get(MISSING_CLIENT_ADDRESS);
                 kept.is_none_or(|kept| *kept != Missing::Refuse.text())
             }
-            None => find(&status.conditions, CONDITION).is_some_and(|said| {
+            None => find(&status.conditions, CONDITION).is_some_and(|condition| {
                 [Reason::ClientAddressAssumed, Reason::ClientAddressDeferred]
                     .iter()
-                    .any(|reason| reason.text() == said.reason)
+                    .any(|reason| reason.text() == condition.reason)
             }),
         };
         match before {
@@ -60,13 +60,13 @@ impl Missing {
 
 /// What networks are held against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum AddressSource {
     /// As it is stated.
     Stated(ClientAddress),
     /// Kubernetes puts its nodes' addresses in the place of clients'.
     Replaced,
     /// `Connection` is stated, but the load balancer replaces client addresses.
-    Balancer(Hidden),
+    Balancer(AddressHiding),
     /// Nothing: it is not stated.
     Missing,
     /// Nothing, and clients whom a network would permit are asked to come again: it is not stated, and from outside of the cluster
@@ -76,27 +76,27 @@ pub enum Source {
     Assumed,
 }
 
-impl Source {
+impl AddressSource {
     /// Of a pool that does this while it does not state it.
-    pub fn of(spec: &EdgePoolSpec, missing: Missing) -> Source {
+    pub fn resolve(spec: &EdgePoolSpec, missing: Missing) -> AddressSource {
         let replaced = !spec.source_address_is_reliable();
         match (spec.client_address, missing) {
-            (Some(ClientAddress::Connection), _) if replaced => Source::Replaced,
-            (Some(stated), _) => Source::Stated(stated),
-            (None, Missing::Refuse) => Source::Missing,
+            (Some(ClientAddress::Connection), _) if replaced => AddressSource::Replaced,
+            (Some(stated), _) => AddressSource::Stated(stated),
+            (None, Missing::Refuse) => AddressSource::Missing,
             // No network permitted anybody before.
-            (None, Missing::AsBefore) if replaced => Source::Replaced,
+            (None, Missing::AsBefore) if replaced => AddressSource::Replaced,
             (None, Missing::AsBefore) if spec.service.type_ == ServiceType::ClusterIP => {
-                Source::Assumed
+                AddressSource::Assumed
             }
-            (None, Missing::AsBefore) => Source::Deferred,
+            (None, Missing::AsBefore) => AddressSource::Deferred,
         }
     }
 
     /// Overrules `Connection` if the pool's load balancer is known to replace client addresses.
-    pub fn behind_balancer(self, spec: &EdgePoolSpec, existing: Option<&Service>) -> Source {
-        match Hidden::detect(&spec.service, existing) {
-            Some(hidden) if self.believes_connections() => Source::Balancer(hidden),
+    pub fn behind_balancer(self, spec: &EdgePoolSpec, existing: Option<&Service>) -> AddressSource {
+        match AddressHiding::detect(&spec.service, existing) {
+            Some(hidden) if self.trusts_connection_address() => AddressSource::Balancer(hidden),
             _ => self,
         }
     }
@@ -104,27 +104,27 @@ impl Source {
     /// The `reason` field of the Kubernetes warning event about this source.
     pub fn event_reason(self) -> &'static str {
         match self {
-            Source::Balancer(_) => "SourceAddressHidden",
+            AddressSource::Balancer(_) => "SourceAddressHidden",
             _ => "ClientAddressNotStated",
         }
     }
 
     /// A connection's address counts as the client's.
-    pub fn believes_connections(self) -> bool {
+    pub fn trusts_connection_address(self) -> bool {
         matches!(
             self,
-            Source::Assumed | Source::Stated(ClientAddress::Connection)
+            AddressSource::Assumed | AddressSource::Stated(ClientAddress::Connection)
         )
     }
 
     /// What nodes do other than this says of them whose program is older than the variables, and may be this image's.
-    fn of_older(self, image: &str) -> Option<String> {
+    fn older_image_caveat(self, image: &str) -> Option<String> {
         match self {
-            Source::Deferred => Some(format!(
+            AddressSource::Deferred => Some(format!(
                 "nodes that keep the image {image} answer 550 in place of 451 if it is older than this field: write a newer one in image of \
                  the RelayCluster"
             )),
-            Source::Stated(ClientAddress::ProxyProtocol) => Some(format!(
+            AddressSource::Stated(ClientAddress::ProxyProtocol) => Some(format!(
                 "nodes that keep the image {image} know no PROXY protocol and permit no network if it is older than this field: write a \
                  newer one in image of the RelayCluster"
             )),
@@ -135,13 +135,15 @@ impl Source {
     /// What `--client-address` calls it.
     fn variable(self) -> &'static str {
         match self {
-            Source::Assumed | Source::Stated(ClientAddress::Connection) => "Connection",
-            Source::Stated(ClientAddress::ProxyProtocol) => "ProxyProtocol",
-            Source::Stated(ClientAddress::Unknown) | Source::Replaced | Source::Balancer(_) => {
-                "Unknown"
+            AddressSource::Assumed | AddressSource::Stated(ClientAddress::Connection) => {
+                "Connection"
             }
-            Source::Missing => "Missing",
-            Source::Deferred => "MissingDefer",
+            AddressSource::Stated(ClientAddress::ProxyProtocol) => "ProxyProtocol",
+            AddressSource::Stated(ClientAddress::Unknown)
+            | AddressSource::Replaced
+            | AddressSource::Balancer(_) => "Unknown",
+            AddressSource::Missing => "Missing",
+            AddressSource::Deferred => "MissingDefer",
         }
     }
 
@@ -164,8 +166,8 @@ impl Source {
         };
         // Programs that know the variable go by it, and others by this. These refuse clients for good whom the others ask to come again:
         // still better than to relay for strangers.
-        if !self.believes_connections() {
-            add("args", json!(HIDDEN));
+        if !self.trusts_connection_address() {
+            add("args", json!(CLIENTS_HIDDEN_FLAG));
         }
         let pod = running.and_then(|running| running.spec.as_ref()?.template.spec.as_ref());
         if held_back && pod.and_then(source).is_none() {
@@ -173,49 +175,56 @@ impl Source {
         }
         let trusted = spec.proxy_protocol.as_ref();
         let trusted = trusted.map_or(&[][..], |protocol| &protocol.trusted_networks);
-        add("env", json!({"name": SOURCE, "value": self.variable()}));
-        add("env", json!({"name": PROXIES, "value": trusted.join(",")}));
+        add("env", json!({"name": SOURCE_ENV, "value": self.variable()}));
+        add(
+            "env",
+            json!({"name": PROXIES_ENV, "value": trusted.join(",")}),
+        );
     }
 
     /// Says it in the pool's status. `image`: the one that the nodes run, where it may be older than the field. Gives a text for an event
     /// when it is not stated, or is overruled because of the load balancer.
-    pub fn tell(self, image: Option<&str>, conditions: &mut Conditions<'_>) -> Option<String> {
+    pub fn set_condition(
+        self,
+        image: Option<&str>,
+        conditions: &mut Conditions<'_>,
+    ) -> Option<String> {
         const STATE: &str = "write Connection when nothing in front of the pool replaces clients' addresses, ProxyProtocol when its proxies \
                              send them, else Unknown (docs/client-addresses.md)";
-        let (so, reason, text) = match self {
-            Source::Stated(ClientAddress::Connection) => (
+        let (status, reason, text) = match self {
+            AddressSource::Stated(ClientAddress::Connection) => (
                 Some(true),
                 Reason::AsDeclared,
                 "clients come with their own addresses".to_owned(),
             ),
-            Source::Stated(ClientAddress::ProxyProtocol) => (
+            AddressSource::Stated(ClientAddress::ProxyProtocol) => (
                 Some(true),
                 Reason::AsDeclared,
                 "proxies in proxyProtocol.trustedNetworks say what clients' addresses are".to_owned(),
             ),
-            Source::Stated(ClientAddress::Unknown) => (
+            AddressSource::Stated(ClientAddress::Unknown) => (
                 Some(false),
                 Reason::SourceAddressHidden,
                 "clientAddress is Unknown, so networks permit nobody".to_owned(),
             ),
-            Source::Replaced => (
+            AddressSource::Replaced => (
                 Some(false),
                 Reason::SourceAddressHidden,
                 "externalTrafficPolicy: Cluster replaces clients' addresses, so networks permit nobody: write Local, or have a proxy send \
                  them and write clientAddress: ProxyProtocol"
                     .to_owned(),
             ),
-            Source::Balancer(hidden) => (
+            AddressSource::Balancer(hidden) => (
                 Some(false),
                 Reason::SourceAddressHidden,
                 format!("networks permit nobody: {} (docs/client-addresses.md)", hidden.explain()),
             ),
-            Source::Missing => (
+            AddressSource::Missing => (
                 Some(false),
                 Reason::ClientAddressMissing,
                 format!("networks permit nobody until spec.clientAddress is stated: {STATE}"),
             ),
-            Source::Deferred => (
+            AddressSource::Deferred => (
                 Some(false),
                 Reason::ClientAddressDeferred,
                 format!(
@@ -223,7 +232,7 @@ impl Source {
                      balancer's address: {STATE}"
                 ),
             ),
-            Source::Assumed => (
+            AddressSource::Assumed => (
                 None,
                 Reason::ClientAddressAssumed,
                 format!(
@@ -232,33 +241,33 @@ impl Source {
                 ),
             ),
         };
-        let text = match image.and_then(|image| self.of_older(image)) {
+        let text = match image.and_then(|image| self.older_image_caveat(image)) {
             Some(older) => format!("{text}; {older}"),
             None => text,
         };
-        match so {
-            Some(so) => conditions.set(CONDITION, so, reason, text.clone()),
+        match status {
+            Some(status) => conditions.set(CONDITION, status, reason, text.clone()),
             None => conditions.unknown(CONDITION, reason, text.clone()),
         }
-        (!matches!(self, Source::Stated(_) | Source::Replaced)).then_some(text)
+        (!matches!(self, AddressSource::Stated(_) | AddressSource::Replaced)).then_some(text)
     }
 }
 
 /// The node of this pod takes no connection's address for a client's, whatever its program.
-pub fn is_careful(pod: &Pod) -> bool {
+pub fn distrusts_connection_address(pod: &Pod) -> bool {
     let args = pod.spec.iter().flat_map(containers);
     let mut args = args.flat_map(|one| one.args.iter().flatten());
-    args.any(|arg| arg == HIDDEN)
+    args.any(|arg| arg == CLIENTS_HIDDEN_FLAG)
 }
 
 fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter()
 }
 
-/// What the nodes of such pods are told by [`SOURCE`].
+/// What the nodes of such pods are told by [`SOURCE_ENV`].
 fn source(spec: &PodSpec) -> Option<&str> {
     let mut variables = containers(spec).flat_map(|one| one.env.iter().flatten());
-    let found = variables.find(|variable| variable.name == SOURCE)?;
+    let found = variables.find(|variable| variable.name == SOURCE_ENV)?;
     found.value.as_deref()
 }
 

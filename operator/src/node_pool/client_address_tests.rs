@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use resource::{ConditionStatus, EdgePool};
 
 use super::*;
-use crate::node_pool::edge::{self, Opening};
+use crate::node_pool::edge::{self, Exposure};
 use crate::node_pool::tests::{cluster, edge_pool};
 
 fn pool(service: &str, more: Value) -> EdgePool {
@@ -19,21 +19,21 @@ fn pool(service: &str, more: Value) -> EdgePool {
 }
 
 /// What one look of the operator makes of a pool: its Deployment, what it says in the status, and how.
-struct Look {
-    source: Source,
+struct Reconciled {
+    source: AddressSource,
     deployment: Deployment,
     status: EdgePoolStatus,
     event: Option<String>,
 }
 
-fn look(pool: &EdgePool, running: Option<&Deployment>, status: &EdgePoolStatus) -> Look {
-    let missing = Missing::of(running, status);
-    let source = Source::of(&pool.spec, missing).behind_balancer(&pool.spec, None);
-    let mut deployment = before(pool);
+fn reconcile(pool: &EdgePool, running: Option<&Deployment>, status: &EdgePoolStatus) -> Reconciled {
+    let missing = Missing::detect(running, status);
+    let source = AddressSource::resolve(&pool.spec, missing).behind_balancer(&pool.spec, None);
+    let mut deployment = legacy_deployment_json(pool);
     source.write(&pool.spec, missing, running, false, &mut deployment);
     let mut conditions = Conditions::new(&status.conditions, Some(1), Timestamp::UNIX_EPOCH);
-    let event = source.tell(None, &mut conditions);
-    Look {
+    let event = source.set_condition(None, &mut conditions);
+    Reconciled {
         source,
         deployment: serde_json::from_value(deployment).expect("a Deployment"),
         status: EdgePoolStatus {
@@ -45,13 +45,13 @@ fn look(pool: &EdgePool, running: Option<&Deployment>, status: &EdgePoolStatus) 
 }
 
 /// A Deployment as operators made it that did not know the field.
-fn before(pool: &EdgePool) -> Value {
+fn legacy_deployment_json(pool: &EdgePool) -> Value {
     let name = edge::name(pool, "mail");
     edge::build(pool, &cluster(), &name, "image:1", "q:7100")
 }
 
-fn older(pool: &EdgePool) -> Deployment {
-    serde_json::from_value(before(pool)).expect("a Deployment")
+fn legacy_deployment(pool: &EdgePool) -> Deployment {
+    serde_json::from_value(legacy_deployment_json(pool)).expect("a Deployment")
 }
 
 fn pod(deployment: &Deployment) -> Pod {
@@ -67,63 +67,86 @@ fn pod(deployment: &Deployment) -> Pod {
 fn a_pool_that_is_made_without_the_field_permits_no_network_and_says_so() {
     for service in ["ClusterIP", "LoadBalancer", "NodePort"] {
         let pool = pool(service, json!({}));
-        let first = look(&pool, None, &EdgePoolStatus::default());
-        assert_eq!(first.source, Source::Missing, "{service}");
-        assert!(is_careful(&pod(&first.deployment)));
-        let said = &first.status.conditions[0];
-        assert_eq!(said.status, ConditionStatus::False);
-        assert!(said.message.contains("spec.clientAddress"), "{said:?}");
+        let first = reconcile(&pool, None, &EdgePoolStatus::default());
+        assert_eq!(first.source, AddressSource::Missing, "{service}");
+        assert!(distrusts_connection_address(&pod(&first.deployment)));
+        let reported = &first.status.conditions[0];
+        assert_eq!(reported.status, ConditionStatus::False);
+        assert!(
+            reported.message.contains("spec.clientAddress"),
+            "{reported:?}"
+        );
         assert!(first.event.is_some());
         // Later operators find what this one left, whatever becomes of the status.
-        let again = look(&pool, Some(&first.deployment), &EdgePoolStatus::default());
-        assert_eq!(again.source, Source::Missing, "{service}");
+        let again = reconcile(&pool, Some(&first.deployment), &EdgePoolStatus::default());
+        assert_eq!(again.source, AddressSource::Missing, "{service}");
     }
 }
 
 #[test]
-fn a_pool_that_is_older_than_the_field_goes_on_or_asks_clients_to_come_again() {
+fn legacy_pool_assumes_address_or_defers_clients() {
     for (service, source, status) in [
-        ("ClusterIP", Source::Assumed, ConditionStatus::Unknown),
-        ("LoadBalancer", Source::Deferred, ConditionStatus::False),
-        ("NodePort", Source::Deferred, ConditionStatus::False),
+        (
+            "ClusterIP",
+            AddressSource::Assumed,
+            ConditionStatus::Unknown,
+        ),
+        (
+            "LoadBalancer",
+            AddressSource::Deferred,
+            ConditionStatus::False,
+        ),
+        ("NodePort", AddressSource::Deferred, ConditionStatus::False),
     ] {
         let pool = pool(service, json!({}));
-        let mut last = look(&pool, Some(&older(&pool)), &EdgePoolStatus::default());
+        let mut last = reconcile(
+            &pool,
+            Some(&legacy_deployment(&pool)),
+            &EdgePoolStatus::default(),
+        );
         for _ in 0..3 {
             assert_eq!(last.source, source, "{service}");
             assert_eq!(last.status.conditions[0].status, status);
             let event = last.event.as_ref().expect("a warning");
             assert!(event.contains("spec.clientAddress"), "{event}");
-            last = look(&pool, Some(&last.deployment), &EdgePoolStatus::default());
+            last = reconcile(&pool, Some(&last.deployment), &EdgePoolStatus::default());
         }
         // Somebody deletes the Deployment, so that it is made anew.
-        assert_eq!(look(&pool, None, &last.status).source, source, "{service}");
+        assert_eq!(
+            reconcile(&pool, None, &last.status).source,
+            source,
+            "{service}"
+        );
     }
 }
 
 #[test]
-fn an_older_pool_that_gets_a_load_balancer_is_not_opened_before_every_node_knows() {
+fn legacy_pool_is_exposed_only_after_nodes_update() {
     let inside = pool("ClusterIP", json!({}));
-    let old = look(&inside, Some(&older(&inside)), &EdgePoolStatus::default());
-    assert!(!is_careful(&pod(&old.deployment)));
+    let old = reconcile(
+        &inside,
+        Some(&legacy_deployment(&inside)),
+        &EdgePoolStatus::default(),
+    );
+    assert!(!distrusts_connection_address(&pod(&old.deployment)));
     let outside = pool("LoadBalancer", json!({}));
-    let new = look(&outside, Some(&old.deployment), &old.status);
-    assert_eq!(new.source, Source::Deferred);
-    assert!(!new.source.believes_connections());
-    assert!(is_careful(&pod(&new.deployment)));
+    let new = reconcile(&outside, Some(&old.deployment), &old.status);
+    assert_eq!(new.source, AddressSource::Deferred);
+    assert!(!new.source.trusts_connection_address());
+    assert!(distrusts_connection_address(&pod(&new.deployment)));
 
     let name = edge::name(&outside, "mail");
     let type_ = |opening| edge::service(&outside, &name, opening)["spec"]["type"].clone();
-    let present = edge::service(&inside, &name, Opening::Now);
+    let present = edge::service(&inside, &name, Exposure::Now);
     let present = serde_json::from_value(present).expect("a Service");
-    assert_eq!(type_(Opening::later(Some(&present))), "ClusterIP");
-    assert_eq!(type_(Opening::later(None)), "ClusterIP");
-    assert_eq!(type_(Opening::Now), "LoadBalancer");
+    assert_eq!(type_(Exposure::later(Some(&present))), "ClusterIP");
+    assert_eq!(type_(Exposure::later(None)), "ClusterIP");
+    assert_eq!(type_(Exposure::Now), "LoadBalancer");
     // What is open already stays so until its nodes know, and what is closed is closed at once.
-    let open = edge::service(&outside, &name, Opening::Now);
+    let open = edge::service(&outside, &name, Exposure::Now);
     let open = serde_json::from_value(open).expect("a Service");
-    assert_eq!(type_(Opening::later(Some(&open))), "LoadBalancer");
-    let closed = edge::service(&inside, &name, Opening::later(Some(&open)));
+    assert_eq!(type_(Exposure::later(Some(&open))), "LoadBalancer");
+    let closed = edge::service(&inside, &name, Exposure::later(Some(&open)));
     assert_eq!(closed["spec"]["type"], "ClusterIP");
 }
 
@@ -135,18 +158,28 @@ fn no_service_replaces_addresses_before_every_node_knows() {
         let name = edge::name(pool, "mail");
         edge::service(pool, &name, opening)["spec"]["externalTrafficPolicy"].clone()
     };
-    let looked = |pool: &EdgePool| look(pool, Some(&older(pool)), &EdgePoolStatus::default());
-    assert!(!is_careful(&pod(&looked(&local).deployment)));
-    assert!(is_careful(&pod(&looked(&replacing).deployment)));
-    assert_eq!(looked(&replacing).source, Source::Replaced);
-    let later = Opening::Later(ServiceType::LoadBalancer);
+    let looked = |pool: &EdgePool| {
+        reconcile(
+            pool,
+            Some(&legacy_deployment(pool)),
+            &EdgePoolStatus::default(),
+        )
+    };
+    assert!(!distrusts_connection_address(&pod(
+        &looked(&local).deployment
+    )));
+    assert!(distrusts_connection_address(&pod(
+        &looked(&replacing).deployment
+    )));
+    assert_eq!(looked(&replacing).source, AddressSource::Replaced);
+    let later = Exposure::Later(ServiceType::LoadBalancer);
     assert_eq!(policy(&replacing, later), "Local");
-    assert_eq!(policy(&replacing, Opening::Now), "Cluster");
-    assert_eq!(policy(&local, Opening::Now), "Local");
+    assert_eq!(policy(&replacing, Exposure::Now), "Cluster");
+    assert_eq!(policy(&local, Exposure::Now), "Local");
 }
 
 #[test]
-fn programs_that_are_older_than_the_field_get_nothing_that_they_refuse() {
+fn older_versions_get_no_unknown_settings() {
     let trusted = json!({"clientAddress": "ProxyProtocol", "proxyProtocol": {"trustedNetworks": ["10.0.0.0/8", "fd00::/8"]}});
     let stated = pool("ClusterIP", trusted);
     let file = json!(for_nodes(&stated.spec)).to_string();
@@ -154,7 +187,7 @@ fn programs_that_are_older_than_the_field_get_nothing_that_they_refuse() {
         !file.contains("clientAddress") && !file.contains("proxyProtocol"),
         "{file}"
     );
-    let made = json!(look(&stated, None, &EdgePoolStatus::default()).deployment);
+    let made = json!(reconcile(&stated, None, &EdgePoolStatus::default()).deployment);
     let container = &made["spec"]["template"]["spec"]["containers"][0];
     let variables = container["env"].to_string();
     assert!(variables.contains("10.0.0.0/8,fd00::/8"), "{variables}");
@@ -163,17 +196,17 @@ fn programs_that_are_older_than_the_field_get_nothing_that_they_refuse() {
 
     // Nodes that keep their image for now get no variables that it does not know.
     let inside = pool("ClusterIP", json!({}));
-    let (running, mut held) = (older(&inside), before(&inside));
+    let (running, mut held) = (legacy_deployment(&inside), legacy_deployment_json(&inside));
     let missing = Missing::AsBefore;
-    Source::Assumed.write(&inside.spec, missing, Some(&running), true, &mut held);
+    AddressSource::Assumed.write(&inside.spec, missing, Some(&running), true, &mut held);
     assert_eq!(
         held["spec"]["template"],
-        before(&inside)["spec"]["template"]
+        legacy_deployment_json(&inside)["spec"]["template"]
     );
     let old = pool("LoadBalancer", json!({}));
-    let mut held = before(&old);
-    let running = older(&old);
-    Source::Deferred.write(
+    let mut held = legacy_deployment_json(&old);
+    let running = legacy_deployment(&old);
+    AddressSource::Deferred.write(
         &old.spec,
         Missing::AsBefore,
         Some(&running),
@@ -181,10 +214,10 @@ fn programs_that_are_older_than_the_field_get_nothing_that_they_refuse() {
         &mut held,
     );
     let container = &held["spec"]["template"]["spec"]["containers"][0];
-    assert!(!container["env"].to_string().contains(SOURCE));
+    assert!(!container["env"].to_string().contains(SOURCE_ENV));
     // Those that have them keep them.
-    let running = look(&old, Some(&running), &EdgePoolStatus::default()).deployment;
-    Source::Deferred.write(
+    let running = reconcile(&old, Some(&running), &EdgePoolStatus::default()).deployment;
+    AddressSource::Deferred.write(
         &old.spec,
         Missing::AsBefore,
         Some(&running),
@@ -192,17 +225,20 @@ fn programs_that_are_older_than_the_field_get_nothing_that_they_refuse() {
         &mut held,
     );
     let kept: Deployment = serde_json::from_value(held).expect("a Deployment");
-    assert!(is_careful(&pod(&kept)));
+    assert!(distrusts_connection_address(&pod(&kept)));
 }
 
 /// Their program passes by the variable, so that they went on relaying for everybody while the status spoke of 451.
 #[test]
-fn nodes_that_keep_an_older_program_permit_nobody_either_where_everybody_may_come_with_a_balancers_address()
- {
+fn older_nodes_behind_a_balancer_permit_no_network() {
     for service in ["LoadBalancer", "NodePort"] {
         let pool = pool(service, json!({}));
-        let look = look(&pool, Some(&older(&pool)), &EdgePoolStatus::default());
-        assert_eq!(look.source, Source::Deferred);
+        let look = reconcile(
+            &pool,
+            Some(&legacy_deployment(&pool)),
+            &EdgePoolStatus::default(),
+        );
+        assert_eq!(look.source, AddressSource::Deferred);
         let template = look
             .deployment
             .spec
@@ -212,21 +248,27 @@ fn nodes_that_keep_an_older_program_permit_nobody_either_where_everybody_may_com
             .clone();
         let container = &template.spec.as_ref().expect("a pod").containers[0];
         let args = container.args.as_ref().expect("arguments");
-        assert!(args.iter().any(|arg| arg == HIDDEN), "{args:?}");
+        assert!(
+            args.iter().any(|arg| arg == CLIENTS_HIDDEN_FLAG),
+            "{args:?}"
+        );
         // The variable alone proves nothing of a program that may not know it.
         let mut pod = pod(&look.deployment);
         let container = &mut pod.spec.as_mut().expect("a spec").containers[0];
         container.args = None;
-        assert!(source(pod.spec.as_ref().expect("a spec")).is_some() && !is_careful(&pod));
+        assert!(
+            source(pod.spec.as_ref().expect("a spec")).is_some()
+                && !distrusts_connection_address(&pod)
+        );
     }
-    let said = |image| {
+    let reported = |image| {
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        Source::Deferred
-            .tell(image, &mut conditions)
+        AddressSource::Deferred
+            .set_condition(image, &mut conditions)
             .expect("a warning")
     };
-    assert!(!said(None).contains("550"));
-    let text = said(Some("postroad:1"));
+    assert!(!reported(None).contains("550"));
+    let text = reported(Some("postroad:1"));
     assert!(
         text.contains("keep the image postroad:1 answer 550"),
         "{text}"
@@ -241,17 +283,17 @@ fn connection_is_not_trusted_behind_nlb_annotations_without_a_class() {
         let service =
             json!({"type": "LoadBalancer", "loadBalancerClass": class, "annotations": annotations});
         let pool = pool("", json!({"service": service, "clientAddress": address}));
-        look(&pool, None, &EdgePoolStatus::default())
+        reconcile(&pool, None, &EdgePoolStatus::default())
     };
     let classic = looked("Connection", None);
     let node = pod(&classic.deployment);
-    assert!(is_careful(&node));
+    assert!(distrusts_connection_address(&node));
     assert_eq!(source(node.spec.as_ref().unwrap()), Some("Unknown"));
     assert_eq!(classic.status.conditions[0].status, ConditionStatus::False);
     assert!(classic.event.unwrap().contains("loadBalancerClass"));
 
     let nlb = looked("Connection", Some("service.k8s.aws/nlb"));
-    assert!(!is_careful(&pod(&nlb.deployment)));
+    assert!(!distrusts_connection_address(&pod(&nlb.deployment)));
     let proxied = looked("ProxyProtocol", None).source;
-    assert_eq!(proxied, Source::Stated(ClientAddress::ProxyProtocol));
+    assert_eq!(proxied, AddressSource::Stated(ClientAddress::ProxyProtocol));
 }

@@ -10,16 +10,17 @@ use resource::{DeliveryPool, EdgePool, RelayCluster};
 use serde_json::{Value, json};
 
 use super::{
-    Objects, delivery, files, held_back, home, rollout, scaled, upgrade_order, usable, write_status,
+    PoolObjects, check_spec, delivery, files, home, report_held_back, report_replicas, rollout,
+    upgrade_order, write_status,
 };
 use crate::conditions::{Conditions, Reason};
 use crate::context::Context;
 use crate::error::Error;
 use crate::image::require_architectures;
 use crate::names::{self, PoolName};
-use crate::place;
+use crate::namespace_and_name;
 use crate::pool::status::CLUSTER_GENERATION;
-use crate::pool::{build, image_of, of_cluster, refusal};
+use crate::pool::{build, image_of, list_in_cluster, refusal};
 use crate::queue_pool::leftover;
 use crate::ssa::{self, Controller};
 
@@ -28,28 +29,29 @@ pub async fn reconcile_delivery(
     pool: Arc<DeliveryPool>,
     context: Arc<Context>,
 ) -> Result<Action, Error> {
-    let (namespace, _) = place(&*pool)?;
+    let (namespace, _) = namespace_and_name(&*pool)?;
     let name = delivery::name(&pool, namespace);
     let before = pool.status.clone().unwrap_or_default();
     let (old, generation) = (&before.conditions, pool.metadata.generation);
     let mut conditions = Conditions::new(old, generation, Timestamp::now());
     // What is not looked at now stays as it was: a field that is left out is taken away.
     let mut state = json!(before);
-    let outcome = make(&context, &pool, &name, &mut state, &mut conditions).await;
-    let refused = refusal::tell(&context, &*pool, old, outcome, &mut conditions).await?;
+    let outcome = apply_pool(&context, &pool, &name, &mut state, &mut conditions).await;
+    let refused = refusal::report(&context, &*pool, old, outcome, &mut conditions).await?;
     conditions.summarize();
     state["selector"] = json!(name.selector_text());
-    let (who, conditions) = (
+    let (controller, conditions) = (
         Controller::DeliveryPool,
         conditions.finish(&["Ready", "Accepted"]),
     );
     let action =
-        write_status::<DeliveryPool>(&context, who, &name, generation, state, conditions).await?;
+        write_status::<DeliveryPool>(&context, controller, &name, generation, state, conditions)
+            .await?;
     refused.map_or(Ok(action), Err)
 }
 
 /// States the objects of a delivery pool whose cluster is there; says in `state` and `conditions` what became of them.
-async fn make(
+async fn apply_pool(
     context: &Context,
     pool: &DeliveryPool,
     name: &PoolName,
@@ -58,7 +60,7 @@ async fn make(
 ) -> Result<(), Error> {
     let namespace = &name.namespace;
     // A queue whose volumes go with it needs them longer than their pool may be there.
-    let owners = match leftover::needs_all(context, namespace, &name.cluster).await? {
+    let owners = match leftover::must_drain_queue(context, namespace, &name.cluster).await? {
         true => json!([]),
         false => ssa::owner(pool),
     };
@@ -66,16 +68,16 @@ async fn make(
         return Ok(());
     };
     state[CLUSTER_GENERATION] = json!(home.cluster.metadata.generation);
-    if !usable(
+    if !check_spec(
         resource::encode::delivery_pool(namespace, &pool.spec).err(),
         conditions,
     ) {
         return super::renew_only(context, name, &owners, &home.cluster).await;
     }
-    let edges = of_cluster(context, namespace, |edge: &EdgePool| {
+    let edges = list_in_cluster(context, namespace, |edge: &EdgePool| {
         edge.spec.cluster_ref.name == name.cluster
     });
-    let nodes = Nodes {
+    let nodes = DeliveryNodes {
         pool,
         owners,
         cluster: &home.cluster,
@@ -84,12 +86,12 @@ async fn make(
     };
     let image = &home.image.image;
     let deployment = nodes.apply(context, name, image, &home.queue).await?;
-    scaled(&deployment, pool.spec.replicas, state, conditions);
-    held_back(&home, &deployment, state, conditions);
+    report_replicas(&deployment, pool.spec.replicas, state, conditions);
+    report_held_back(&home, &deployment, state, conditions);
     super::explain_pods(context, name, &deployment, conditions).await?;
     let wanted = image_of(&home.cluster, &context.node_image);
     for queue in &home.others {
-        let other = leftover::beside(name, &queue.name_any());
+        let other = leftover::extra_pool(name, &queue.name_any());
         let image = upgrade_order::choose_image(context, &other, queue, &wanted)
             .await?
             .image;
@@ -107,7 +109,7 @@ async fn make(
 }
 
 /// What the nodes of a pool have in common, whatever their queue.
-struct Nodes<'a> {
+struct DeliveryNodes<'a> {
     pool: &'a DeliveryPool,
     owners: Value,
     cluster: &'a RelayCluster,
@@ -115,7 +117,7 @@ struct Nodes<'a> {
     window_closed: bool,
 }
 
-impl Nodes<'_> {
+impl DeliveryNodes<'_> {
     /// States the objects of those that deliver for one queue.
     async fn apply(
         &self,
@@ -133,7 +135,7 @@ impl Nodes<'_> {
         rollout::gate(&mut deployment, running.as_ref(), self.window_closed);
         let own = pool.name_any();
         let file = |spec| build::document("DeliveryPool", &name.namespace, &own, &json!(spec));
-        let objects = Objects {
+        let objects = PoolObjects {
             controller: Controller::DeliveryPool,
             owners,
             replicas: pool.spec.replicas,

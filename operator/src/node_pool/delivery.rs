@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::edge;
 use crate::index::smart_host_logins;
 use crate::names::{self, ADMIN_PORT, Component, DATA_DIR, PKI_DIR, POOL_DIR, PoolName};
-use crate::pool::build::{Nodes, QUEUE, any_address, deployment};
+use crate::pool::build::{DeploymentParams, QUEUE_FLAG, any_address, deployment};
 use crate::ssa;
 use crate::template;
 
@@ -63,8 +63,8 @@ fn variables(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
             egress.smart_host.as_ref().is_some_and(any_certificate),
         ),
     ];
-    let so = all.into_iter().filter(|(_, so)| *so);
-    let switches = so.map(|(name, _)| json!({"name": name, "value": "true"}));
+    let enabled = all.into_iter().filter(|(_, enabled)| *enabled);
+    let switches = enabled.map(|(name, _)| json!({"name": name, "value": "true"}));
     switches.chain(egress.proxy.iter().flat_map(proxy_variables))
 }
 
@@ -93,7 +93,7 @@ pub fn build(
     queue: &str,
     edges: &[EdgePool],
 ) -> Value {
-    let mut args: Vec<String> = ["delivery", QUEUE, queue, "--pki", PKI_DIR]
+    let mut args: Vec<String> = ["delivery", QUEUE_FLAG, queue, "--pki", PKI_DIR]
         .map(Into::into)
         .into();
     args.extend(["--pool".into(), POOL_DIR.into()]);
@@ -136,7 +136,7 @@ pub fn build(
         let file = format!("{FEDERATED_TOKEN_DIR}/token");
         variables.push(json!({"name": FEDERATED_TOKEN_FILE, "value": file}));
     }
-    let mut made = deployment(Nodes {
+    let mut made = deployment(DeploymentParams {
         name,
         owners: ssa::owner(pool),
         replicas: pool.spec.replicas,

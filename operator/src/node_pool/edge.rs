@@ -5,7 +5,7 @@ use resource::{EdgePool, RelayCluster, ServiceType, TlsMode, TrafficPolicy};
 use serde_json::{Value, json};
 
 use crate::names::{ADMIN_PORT, Component, PKI_DIR, POOL_DIR, PoolName, TLS_DIR};
-use crate::pool::build::{Nodes, QUEUE, any_address, deployment};
+use crate::pool::build::{DeploymentParams, QUEUE_FLAG, any_address, deployment};
 use crate::ssa;
 use crate::template;
 
@@ -34,7 +34,7 @@ pub fn build(
     queue: &str,
 ) -> Value {
     let spec = &pool.spec;
-    let mut args: Vec<String> = ["edge", QUEUE, queue, "--pki", PKI_DIR]
+    let mut args: Vec<String> = ["edge", QUEUE_FLAG, queue, "--pki", PKI_DIR]
         .map(Into::into)
         .into();
     args.extend(["--pool".into(), POOL_DIR.into()]);
@@ -75,7 +75,7 @@ pub fn build(
         .iter()
         .map(|listener| (listener.name.clone(), listener.container_port()))
         .collect();
-    deployment(Nodes {
+    deployment(DeploymentParams {
         name,
         owners: ssa::owner(pool),
         replicas: spec.replicas,
@@ -120,18 +120,18 @@ fn tls_volume(number: usize, secret: &str) -> Value {
 /// A Service is as it is declared, or does not let anybody new in yet, because some nodes would take the addresses that clients
 /// then come with for their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opening {
+pub enum Exposure {
     /// Every node knows better.
     Now,
     /// Not yet: the Service keeps this type.
     Later(ServiceType),
 }
 
-impl Opening {
+impl Exposure {
     /// Until every node knows better, a Service that is there keeps its type, and one that is made is for the cluster only.
-    pub fn later(service: Option<&Service>) -> Opening {
+    pub fn later(service: Option<&Service>) -> Exposure {
         let spec = service.and_then(|service| service.spec.as_ref());
-        Opening::Later(match spec.and_then(|spec| spec.type_.as_deref()) {
+        Exposure::Later(match spec.and_then(|spec| spec.type_.as_deref()) {
             Some("LoadBalancer") => ServiceType::LoadBalancer,
             Some("NodePort") => ServiceType::NodePort,
             _ => ServiceType::ClusterIP,
@@ -141,16 +141,16 @@ impl Opening {
     /// The type that a Service gets for which this one is declared. One for the cluster only lets nobody new in.
     pub fn type_of(self, wanted: ServiceType) -> ServiceType {
         match self {
-            Opening::Later(present) if wanted != ServiceType::ClusterIP => present,
+            Exposure::Later(present) if wanted != ServiceType::ClusterIP => present,
             _ => wanted,
         }
     }
 }
 
 /// The Service in front of a pool.
-pub fn service(pool: &EdgePool, name: &PoolName, opening: Opening) -> Value {
+pub fn service(pool: &EdgePool, name: &PoolName, exposure: Exposure) -> Value {
     let wanted = &pool.spec.service;
-    let type_ = opening.type_of(wanted.type_);
+    let type_ = exposure.type_of(wanted.type_);
     let ports: Vec<Value> = pool
         .spec
         .listeners
@@ -165,9 +165,9 @@ pub fn service(pool: &EdgePool, name: &PoolName, opening: Opening) -> Value {
         "ports": ports,
     });
     if type_ != ServiceType::ClusterIP {
-        let policy = match opening {
-            Opening::Now => wanted.external_traffic_policy,
-            Opening::Later(_) => TrafficPolicy::Local,
+        let policy = match exposure {
+            Exposure::Now => wanted.external_traffic_policy,
+            Exposure::Later(_) => TrafficPolicy::Local,
         };
         spec["externalTrafficPolicy"] = json!(policy);
     }

@@ -10,7 +10,7 @@ use super::logins::{self, MissingAuth};
 /// For programs that are older than logins, for those that are older than milters, and for all others.
 pub fn edge(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
     let spec = client_address::for_nodes(spec);
-    let newest = auth.newer(&spec).unwrap_or(spec);
+    let newest = auth.with_login_fields(&spec).unwrap_or(spec);
     let mut older = EdgePoolSpec {
         authentication_id: None,
         milters: Vec::new(),
@@ -19,7 +19,7 @@ pub fn edge(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
     };
     let extensions = &mut older.disabled_extensions;
     extensions.retain(|one| *one != SmtpExtension::Chunking);
-    [logins::older(&older), older, newest]
+    [logins::without_login_fields(&older), older, newest]
 }
 
 /// For programs that are older than `poolLimits`, for those that are older than MTA-STS, for those
@@ -50,7 +50,7 @@ mod tests {
     }
 
     /// The files that have a word.
-    fn having<'a>(files: &'a Value, word: &str) -> Vec<&'a str> {
+    fn files_containing<'a>(files: &'a Value, word: &str) -> Vec<&'a str> {
         let all = files.as_object().expect("files").iter();
         let found = all.filter(|(_, text)| text.to_string().contains(word));
         found.map(|(name, _)| name.as_str()).collect()
@@ -67,13 +67,16 @@ mod tests {
             "disabledExtensions": ["DSN", "CHUNKING"], "authenticationId": "mx.example",
             "milters": [{"name": "a", "address": "a:1"}], "blockLists": [{"zone": "bl.example"}],
         }));
-        assert_eq!(having(&files, "DSN"), [".pool", ".pool-2", "pool.yaml"]);
-        assert_eq!(having(&files, "Required"), [".pool", ".pool-2"]);
+        assert_eq!(
+            files_containing(&files, "DSN"),
+            [".pool", ".pool-2", "pool.yaml"]
+        );
+        assert_eq!(files_containing(&files, "Required"), [".pool", ".pool-2"]);
         for word in ["CHUNKING", "authenticationId", "milters", "blockLists"] {
-            assert_eq!(having(&files, word), [".pool-2"], "{word}");
+            assert_eq!(files_containing(&files, word), [".pool-2"], "{word}");
         }
         let plain = of(json!({"listeners": [{"name": "smtp", "protocol": "SMTP", "port": 25}]}));
-        assert_eq!(having(&plain, ""), ["pool.yaml"]);
+        assert_eq!(files_containing(&plain, ""), ["pool.yaml"]);
     }
 
     #[test]
@@ -85,14 +88,14 @@ mod tests {
         let limits = json!({"connections": 9});
         let files =
             of(json!({"mtaSts": "Disabled", "dane": "TrustResolver", "poolLimits": limits}));
-        assert_eq!(having(&files, "poolLimits"), [".pool", ".pool-2"]);
-        assert_eq!(having(&files, "mtaSts"), [".pool-2"]);
-        assert_eq!(having(&files, "dane"), [".pool-2"]);
+        assert_eq!(files_containing(&files, "poolLimits"), [".pool", ".pool-2"]);
+        assert_eq!(files_containing(&files, "mtaSts"), [".pool-2"]);
+        assert_eq!(files_containing(&files, "dane"), [".pool-2"]);
         let filled_in = of(json!({"mtaSts": "Enabled", "dane": "Disabled"}));
-        assert_eq!(having(&filled_in, ""), ["pool.yaml"]);
-        assert_eq!(having(&filled_in, "mtaSts"), [""; 0]);
+        assert_eq!(files_containing(&filled_in, ""), ["pool.yaml"]);
+        assert_eq!(files_containing(&filled_in, "mtaSts"), [""; 0]);
         let files = of(json!({"mtaStsExceptions": ["a.test"], "egress": {"caSecretName": "ca"}}));
-        assert_eq!(having(&files, ""), [".pool-3", "pool.yaml"]);
-        assert_eq!(having(&files, "caSecretName"), [".pool-3"]);
+        assert_eq!(files_containing(&files, ""), [".pool-3", "pool.yaml"]);
+        assert_eq!(files_containing(&files, "caSecretName"), [".pool-3"]);
     }
 }

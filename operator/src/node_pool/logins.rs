@@ -26,7 +26,7 @@ pub enum MissingAuth {
 impl MissingAuth {
     /// A Deployment without the annotation was made by an operator that is older than the field. Where somebody deleted the
     /// Deployment, the pool's status still tells an old pool from a new one.
-    pub fn of(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> MissingAuth {
+    pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> MissingAuth {
         let before = match deployment {
             Some(found) => {
                 let kept = found.annotations().get(MISSING_AUTH);
@@ -46,37 +46,37 @@ impl MissingAuth {
     }
 
     /// Notes it in the pool's Deployment, whose pods stay as they are.
-    pub fn keep(self, deployment: &mut Value) {
+    pub fn annotate(self, deployment: &mut Value) {
         deployment["metadata"]["annotations"][MISSING_AUTH] = json!(self.text());
     }
 
     /// Whether clients log in on a listener.
-    fn at(self, listener: &Listener) -> AuthUse {
+    fn effective_auth(self, listener: &Listener) -> AuthUse {
         match (listener.auth, self) {
-            (None, MissingAuth::Require) if is_for_applications(listener) => AuthUse::Required,
+            (None, MissingAuth::Require) if is_submission_listener(listener) => AuthUse::Required,
             _ => listener.auth(),
         }
     }
 
     /// The pool with what older programs do not know, for those that do; `None`: there is nothing of that kind.
-    pub fn newer(self, spec: &EdgePoolSpec) -> Option<EdgePoolSpec> {
+    pub fn with_login_fields(self, spec: &EdgePoolSpec) -> Option<EdgePoolSpec> {
         let mut spec = spec.clone();
         for listener in &mut spec.listeners {
-            let auth = self.at(listener);
+            let auth = self.effective_auth(listener);
             // What is not written means the same to every node that knows the field.
             if auth != listener.auth() {
                 listener.auth = Some(auth);
             }
         }
-        (older(&spec) != spec).then_some(spec)
+        (without_login_fields(&spec) != spec).then_some(spec)
     }
 
     /// Says it in the pool's status.
-    pub fn tell(self, spec: &EdgePoolSpec, conditions: &mut Conditions<'_>) {
+    pub fn set_condition(self, spec: &EdgePoolSpec, conditions: &mut Conditions<'_>) {
         let all = spec.listeners.iter();
-        let all: Vec<&Listener> = all.filter(|one| is_for_applications(one)).collect();
+        let all: Vec<&Listener> = all.filter(|one| is_submission_listener(one)).collect();
         let open = all.iter().copied();
-        let open = open.filter(|one| self.at(one) != AuthUse::Required);
+        let open = open.filter(|one| self.effective_auth(one) != AuthUse::Required);
         let open: Vec<&Listener> = open.collect();
         let names = |listeners: &[&Listener]| {
             let names = listeners.iter().map(|listener| listener.name.as_str());
@@ -86,7 +86,7 @@ impl MissingAuth {
             "clients in the networks of RelayDomains send without a login on {}",
             names(&open)
         );
-        let (so, reason, text) = match () {
+        let (required, reason, text) = match () {
             () if all.is_empty() => {
                 let text = "no listener is for applications";
                 (true, Reason::AsDeclared, text.to_owned())
@@ -102,11 +102,11 @@ impl MissingAuth {
             }
             () => (false, Reason::LoginOptional, free),
         };
-        conditions.set(CONDITION, so, reason, text);
+        conditions.set(CONDITION, required, reason, text);
     }
 }
 
-fn is_for_applications(listener: &Listener) -> bool {
+fn is_submission_listener(listener: &Listener) -> bool {
     match listener.protocol {
         ListenerProtocol::SMTP => false,
         ListenerProtocol::Submission | ListenerProtocol::Submissions => true,
@@ -114,7 +114,7 @@ fn is_for_applications(listener: &Listener) -> bool {
 }
 
 /// The pool without what older programs do not know: they refuse a file with such fields, and would not start any more.
-pub fn older(spec: &EdgePoolSpec) -> EdgePoolSpec {
+pub fn without_login_fields(spec: &EdgePoolSpec) -> EdgePoolSpec {
     let mut spec = spec.clone();
     for listener in &mut spec.listeners {
         listener.auth = None;
@@ -129,7 +129,7 @@ mod tests {
     use resource::{Condition, EdgePool};
 
     use super::*;
-    use crate::node_pool::client_address::{Missing, Source};
+    use crate::node_pool::client_address::{AddressSource, Missing};
     use crate::node_pool::edge;
     use crate::node_pool::tests::{cluster, edge_pool};
     use crate::pool::build;
@@ -147,58 +147,61 @@ mod tests {
     fn made(pool: &EdgePool, missing: Option<MissingAuth>) -> Deployment {
         let name = edge::name(pool, "mail");
         let mut deployment = edge::build(pool, &cluster(), &name, "image:1", "q:7100");
-        let source = Source::of(&pool.spec, Missing::Refuse);
+        let source = AddressSource::resolve(&pool.spec, Missing::Refuse);
         source.write(&pool.spec, Missing::Refuse, None, false, &mut deployment);
         if let Some(missing) = missing {
-            missing.keep(&mut deployment);
+            missing.annotate(&mut deployment);
         }
         serde_json::from_value(deployment).expect("a Deployment")
     }
 
-    fn said(pool: &EdgePool, missing: MissingAuth) -> Vec<Condition> {
+    fn reported(pool: &EdgePool, missing: MissingAuth) -> Vec<Condition> {
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        missing.tell(&pool.spec, &mut conditions);
+        missing.set_condition(&pool.spec, &mut conditions);
         conditions.finish(&[CONDITION])
     }
 
     fn auth(pool: &EdgePool, missing: MissingAuth) -> Option<AuthUse> {
-        let newer = missing.newer(&pool.spec)?;
-        Some(newer.listeners[1].auth())
+        let with_login_fields = missing.with_login_fields(&pool.spec)?;
+        Some(with_login_fields.listeners[1].auth())
     }
 
     #[test]
-    fn a_new_pool_requires_a_login_of_applications_and_an_old_one_goes_on_without() {
+    fn only_new_pools_require_login_by_default() {
         let pool = pool(json!({}));
-        let new = MissingAuth::of(None, &EdgePoolStatus::default());
+        let new = MissingAuth::detect(None, &EdgePoolStatus::default());
         assert_eq!(auth(&pool, new), Some(AuthUse::Required));
-        assert_eq!(said(&pool, new)[0].reason, Reason::AsDeclared.text());
+        assert_eq!(reported(&pool, new)[0].reason, Reason::AsDeclared.text());
         let running = made(&pool, Some(new));
         assert_eq!(
-            MissingAuth::of(Some(&running), &EdgePoolStatus::default()),
+            MissingAuth::detect(Some(&running), &EdgePoolStatus::default()),
             new
         );
 
-        let old = MissingAuth::of(Some(&made(&pool, None)), &EdgePoolStatus::default());
+        let old = MissingAuth::detect(Some(&made(&pool, None)), &EdgePoolStatus::default());
         assert_eq!(old, MissingAuth::Offer);
         assert_eq!(auth(&pool, old), None, "its file does not change");
         let status = EdgePoolStatus {
-            conditions: said(&pool, old),
+            conditions: reported(&pool, old),
             ..EdgePoolStatus::default()
         };
         assert!(status.conditions[0].message.contains("submission"));
         // Somebody deletes the Deployment, so that it is made anew.
-        assert_eq!(MissingAuth::of(None, &status), old);
-        assert_eq!(MissingAuth::of(Some(&made(&pool, Some(old))), &status), old);
+        assert_eq!(MissingAuth::detect(None, &status), old);
+        assert_eq!(
+            MissingAuth::detect(Some(&made(&pool, Some(old))), &status),
+            old
+        );
     }
 
     #[test]
-    fn what_is_written_holds_for_every_pool() {
+    fn explicit_auth_applies_to_every_pool() {
         for (written, is_required) in [("Off", false), ("Optional", false), ("Required", true)] {
             let pool = pool(json!({"auth": written}));
             for missing in [MissingAuth::Require, MissingAuth::Offer] {
                 let auth = auth(&pool, missing).expect("older programs do not know it");
                 assert_eq!(format!("{auth:?}"), written);
-                let said = &said(&pool, missing)[0];
+                let said = &reported(&pool, missing)[0];
                 assert_eq!(
                     said.reason == Reason::AsDeclared.text(),
                     is_required,
@@ -212,15 +215,22 @@ mod tests {
     #[test]
     fn programs_that_are_older_than_logins_can_read_their_file() {
         let pool = pool(json!({"auth": "Required", "clearTextLoginNetworks": ["10.0.0.0/8"]}));
-        let file = json!(older(&pool.spec)).to_string();
+        let file = json!(without_login_fields(&pool.spec)).to_string();
         assert!(
             !file.contains("auth") && !file.contains("clearText"),
             "{file}"
         );
         let name = edge::name(&pool, "mail");
-        let newer = json!(MissingAuth::Offer.newer(&pool.spec)).to_string();
-        assert!(newer.contains("clearTextLoginNetworks"), "{newer}");
-        let files = build::pool_file(&name, &json!([]), &[file.clone(), newer.clone(), newer]);
+        let with_login_fields = json!(MissingAuth::Offer.with_login_fields(&pool.spec)).to_string();
+        assert!(
+            with_login_fields.contains("clearTextLoginNetworks"),
+            "{with_login_fields}"
+        );
+        let files = build::pool_file(
+            &name,
+            &json!([]),
+            &[file.clone(), with_login_fields.clone(), with_login_fields],
+        );
         let names: Vec<&String> = files["data"].as_object().expect("files").keys().collect();
         assert_eq!(names, [".pool", "pool.yaml"]);
         let files = build::pool_file(&name, &json!([]), &[&file; 3].map(String::clone));

@@ -13,26 +13,26 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use kube::runtime::controller::Action;
-use resource::encode::Fault;
+use resource::encode::FieldError;
 use resource::{Condition, EdgePool, QueuePool, RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
-use crate::conditions::{Conditions, Reason, find, is_true, says};
+use crate::conditions::{Conditions, Reason, find, has_message, is_true};
 use crate::context::Context;
 use crate::deletion::delete_own;
 use crate::error::Error;
 use crate::image::require_architectures;
 use crate::lookup;
 use crate::names::{self, PoolName};
+use crate::namespace_and_name;
 use crate::network;
 use crate::pki;
-use crate::place;
 use crate::pool::maintenance::Schedule;
 use crate::pool::status::{self, CLUSTER_GENERATION};
 use crate::pool::{build, image_of, refusal, renew_leaf, startup};
 use crate::queue_pool::leftover;
 use crate::ssa::{self, Controller};
-use rollout::scaled;
+use rollout::report_replicas;
 use upgrade_order::ImageChoice;
 
 pub use deliveries::reconcile_delivery;
@@ -52,18 +52,18 @@ pub mod tests;
 mod upgrade_order;
 
 /// A pool that cannot go on waits for a change, and looks by itself this often.
-const LOOK_AGAIN: Duration = Duration::from_secs(300);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Secrets of people have no watch: one that is missing is looked for this often.
-const LOOK_FOR_SECRETS: Duration = Duration::from_secs(30);
+const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// A pool that waits for a maintenance window checks the time this often.
-const LOOK_FOR_WINDOW: Duration = Duration::from_secs(30);
+const WINDOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The pods of a pool that is not ready are checked this often: they have no watch.
-const LOOK_AT_PODS: Duration = Duration::from_secs(10);
+const POD_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// What waits for another controller looks again soon.
-const SOON: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a pool needs of its cluster.
-struct ClusterKey {
+struct ClusterInfo {
     cluster: RelayCluster,
     image: ImageChoice,
     /// Why restarts wait for a maintenance window.
@@ -75,34 +75,34 @@ struct ClusterKey {
 
 /// Brings one edge pool to what is declared.
 pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Result<Action, Error> {
-    let (namespace, _) = place(&*pool)?;
+    let (namespace, _) = namespace_and_name(&*pool)?;
     let name = edge::name(&pool, namespace);
     let before = pool.status.clone().unwrap_or_default();
     let (old, generation) = (&before.conditions, pool.metadata.generation);
     let mut conditions = Conditions::new(old, generation, Timestamp::now());
     let running = own::<Deployment>(&context, &name).await?;
-    let missing = client_address::Missing::of(running.as_ref(), &before);
+    let missing = client_address::Missing::detect(running.as_ref(), &before);
     let service = own::<Service>(&context, &name).await?;
-    let source = client_address::Source::of(&pool.spec, missing);
-    let clients = Clients {
+    let source = client_address::AddressSource::resolve(&pool.spec, missing);
+    let clients = ClientSettings {
         source: source.behind_balancer(&pool.spec, service.as_ref()),
         service,
         missing,
-        auth: logins::MissingAuth::of(running.as_ref(), &before),
+        auth: logins::MissingAuth::detect(running.as_ref(), &before),
         running,
     };
     // Of its own image the operator knows that it has the field.
     let image = clients.running.as_ref().and_then(upgrade_order::image_of);
     let image = image.filter(|image| *image != context.node_image);
-    if let Some(text) = clients.source.tell(image, &mut conditions) {
+    if let Some(text) = clients.source.set_condition(image, &mut conditions) {
         warn_once(&context, &*pool, old, clients.source.event_reason(), text).await;
     }
-    clients.auth.tell(&pool.spec, &mut conditions);
+    clients.auth.set_condition(&pool.spec, &mut conditions);
     // What is not looked at now stays as it was: a field that is left out is taken away.
     let mut state = json!(before);
-    let outcome = make_edges(&context, &pool, &name, clients, &mut state, &mut conditions);
+    let outcome = apply_edge_pool(&context, &pool, &name, clients, &mut state, &mut conditions);
     let outcome = outcome.await;
-    let refused = refusal::tell(&context, &*pool, old, outcome, &mut conditions).await?;
+    let refused = refusal::report(&context, &*pool, old, outcome, &mut conditions).await?;
     conditions.summarize();
     state["selector"] = json!(name.selector_text());
     let known = [
@@ -112,15 +112,16 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
         client_address::CONDITION,
         logins::CONDITION,
     ];
-    let (who, conditions) = (Controller::EdgePool, conditions.finish(&known));
+    let (controller, conditions) = (Controller::EdgePool, conditions.finish(&known));
     let action =
-        write_status::<EdgePool>(&context, who, &name, generation, state, conditions).await?;
+        write_status::<EdgePool>(&context, controller, &name, generation, state, conditions)
+            .await?;
     refused.map_or(Ok(action), Err)
 }
 
 /// What is known of an edge pool's clients.
-struct Clients {
-    source: client_address::Source,
+struct ClientSettings {
+    source: client_address::AddressSource,
     missing: client_address::Missing,
     auth: logins::MissingAuth,
     /// The pool's Deployment, if there is one.
@@ -155,17 +156,17 @@ async fn warn_once<K>(
 ) where
     K: kube::Resource<DynamicType = ()>,
 {
-    if before.iter().all(|old| !says(old, &text)) {
+    if before.iter().all(|old| !has_message(old, &text)) {
         context.warn(object, reason, text).await;
     }
 }
 
 /// States the objects of an edge pool whose cluster is there; says in `state` and `conditions` what became of them.
-async fn make_edges(
+async fn apply_edge_pool(
     context: &Context,
     pool: &EdgePool,
     name: &PoolName,
-    clients: Clients,
+    clients: ClientSettings,
     state: &mut Value,
     conditions: &mut Conditions<'_>,
 ) -> Result<(), Error> {
@@ -175,7 +176,7 @@ async fn make_edges(
         return Ok(());
     };
     state[CLUSTER_GENERATION] = json!(home.cluster.metadata.generation);
-    if !usable(resource::encode::edge_pool(&pool.spec).err(), conditions) {
+    if !check_spec(resource::encode::edge_pool(&pool.spec).err(), conditions) {
         return renew_only(context, name, &owners, &home.cluster).await;
     }
     let running = clients.running.as_ref();
@@ -193,16 +194,16 @@ async fn make_edges(
         &pool.spec,
         clients.missing,
         clients.running.as_ref(),
-        image.waits.is_some(),
+        image.wait_reason.is_some(),
         &mut deployment,
     );
-    clients.auth.keep(&mut deployment);
+    clients.auth.annotate(&mut deployment);
     let pod = &mut deployment["spec"]["template"]["spec"];
     require_architectures(pod, &context.node_architectures);
     let closed = home.window_closed.is_some();
     rollout::gate(&mut deployment, clients.running.as_ref(), closed);
     let file = |spec| build::document("EdgePool", namespace, own, &json!(spec));
-    let objects = Objects {
+    let objects = PoolObjects {
         controller: Controller::EdgePool,
         owners,
         replicas: pool.spec.replicas,
@@ -216,14 +217,15 @@ async fn make_edges(
         files: files::edge(&pool.spec, clients.auth).map(file).into(),
     };
     let deployment = objects.apply(context, name, &home.cluster.spec).await?;
-    scaled(&deployment, pool.spec.replicas, state, conditions);
-    held_back(&home, &deployment, state, conditions);
+    report_replicas(&deployment, pool.spec.replicas, state, conditions);
+    report_held_back(&home, &deployment, state, conditions);
     let services: Api<Service> = Api::namespaced(context.client.clone(), namespace);
-    let careful = clients.source.believes_connections() || all_are_careful(context, name).await?;
+    let careful = clients.source.trusts_connection_address()
+        || all_pods_distrust_connections(context, name).await?;
     let existing = clients.service;
     let opening = match careful {
-        true => edge::Opening::Now,
-        false => edge::Opening::later(existing.as_ref()),
+        true => edge::Exposure::Now,
+        false => edge::Exposure::later(existing.as_ref()),
     };
     let wanted = pool.spec.service.type_;
     if opening.type_of(wanted) != wanted {
@@ -235,8 +237,8 @@ async fn make_edges(
     let mut service = edge::service(pool, name, opening);
     service["spec"]["ipFamilyPolicy"] = edge::ip_family_policy(pool, existing.as_ref());
     // New annotations would reconfigure a running balancer while nodes still trust its address.
-    let waits = matches!(clients.source, client_address::Source::Balancer(_))
-        && opening == edge::Opening::Later(wanted);
+    let waits = matches!(clients.source, client_address::AddressSource::Balancer(_))
+        && opening == edge::Exposure::Later(wanted);
     let service = match existing.filter(|_| waits) {
         Some(unchanged) => {
             let text = "the Service is updated when no node trusts the balancer's address any more";
@@ -246,7 +248,7 @@ async fn make_edges(
         None => ssa::apply(&services, Controller::EdgePool, &service).await?,
     };
     state["addresses"] = json!(edge::addresses(&service));
-    let listeners = certificates::judge(context, &provided, namespace, conditions).await?;
+    let listeners = certificates::check_secrets(context, &provided, namespace, conditions).await?;
     state["listeners"] = json!(listeners);
     explain_pods(context, name, &deployment, conditions).await
 }
@@ -275,17 +277,19 @@ async fn explain_pods(
 }
 
 /// No pod is left that would take a load balancer's address for a client's.
-async fn all_are_careful(context: &Context, name: &PoolName) -> Result<bool, Error> {
+async fn all_pods_distrust_connections(context: &Context, name: &PoolName) -> Result<bool, Error> {
     let pods = pods(context, name).await?;
-    Ok(pods.iter().all(client_address::is_careful))
+    Ok(pods
+        .iter()
+        .all(client_address::distrusts_connection_address))
 }
 
 /// What the API server takes and nodes cannot read: they would not start any more, so they hear nothing of it.
-fn usable(faults: Option<Vec<Fault>>, conditions: &mut Conditions<'_>) -> bool {
+fn check_spec(faults: Option<Vec<FieldError>>, conditions: &mut Conditions<'_>) -> bool {
     let Some(faults) = faults else {
         return true;
     };
-    let texts: Vec<String> = faults.iter().map(Fault::to_string).collect();
+    let texts: Vec<String> = faults.iter().map(FieldError::to_string).collect();
     for type_ in ["Accepted", "Ready"] {
         conditions.set(type_, false, Reason::Invalid, texts.join("; "));
     }
@@ -298,7 +302,7 @@ async fn home(
     name: &PoolName,
     owners: &Value,
     conditions: &mut Conditions<'_>,
-) -> Result<Option<ClusterKey>, Error> {
+) -> Result<Option<ClusterInfo>, Error> {
     let Some(cluster) = lookup::cluster(&context.client, &name.namespace, &name.cluster).await?
     else {
         let text = format!(
@@ -310,7 +314,7 @@ async fn home(
         return Ok(None);
     };
     let queues = leftover::queues(context, &name.namespace, &name.cluster).await?;
-    let (queue, others) = leftover::share(name.component, queues);
+    let (queue, others) = leftover::assign_queues(name.component, queues);
     let Some(queue) = queue else {
         let text = format!(
             "the RelayCluster {} has no QueuePool: apply one",
@@ -332,10 +336,10 @@ async fn home(
     }
     conditions.set("Accepted", true, Reason::AsDeclared, "the cluster is there");
     let image = image_of(&cluster, &context.node_image);
-    Ok(Some(ClusterKey {
+    Ok(Some(ClusterInfo {
         image: upgrade_order::choose_image(context, name, &queue, &image).await?,
         queue: names::queue_service(&queue.name_any(), &name.namespace),
-        window_closed: Schedule::of(&cluster, Timestamp::now()).closed,
+        window_closed: Schedule::evaluate(&cluster, Timestamp::now()).closed,
         others,
         cluster,
     }))
@@ -356,7 +360,7 @@ async fn renew_only(
 }
 
 /// What both kinds of pool consist of.
-struct Objects {
+struct PoolObjects {
     controller: Controller,
     owners: Value,
     replicas: i32,
@@ -366,7 +370,7 @@ struct Objects {
     files: Vec<String>,
 }
 
-impl Objects {
+impl PoolObjects {
     /// States all of them, in the order in which pods need them.
     async fn apply(
         self,
@@ -403,14 +407,14 @@ impl Objects {
 }
 
 /// Reports pods that are kept although something else is declared.
-fn held_back(
-    home: &ClusterKey,
+fn report_held_back(
+    home: &ClusterInfo,
     deployment: &Deployment,
     state: &mut Value,
     conditions: &mut Conditions<'_>,
 ) {
     let paused = deployment.spec.as_ref().and_then(|spec| spec.paused) == Some(true);
-    let (reason, text) = match (&home.window_closed, &home.image.waits) {
+    let (reason, text) = match (&home.window_closed, &home.image.wait_reason) {
         (Some(text), turn) if paused || turn.is_some() => (Reason::OutsideMaintenanceWindow, text),
         (_, Some(text)) => (Reason::NotItsTurn, text),
         _ => return,
@@ -435,17 +439,17 @@ where
 {
     state["observedGeneration"] = json!(generation);
     state["conditions"] = json!(conditions);
-    let said = |type_: &str, reason: Reason| {
+    let has_reason = |type_: &str, reason: Reason| {
         find(&conditions, type_).is_some_and(|condition| condition.reason == reason.text())
     };
     let pause = match () {
-        () if said("Accepted", Reason::Invalid) => LOOK_AGAIN,
-        () if !said("Accepted", Reason::AsDeclared) => SOON,
-        () if said("Ready", Reason::NotItsTurn) => SOON,
-        () if said("Ready", Reason::OutsideMaintenanceWindow) => LOOK_FOR_WINDOW,
-        () if !is_true(&conditions, "Ready") => LOOK_AT_PODS,
-        () if said("CertificatesReady", Reason::CertificateMissing) => LOOK_FOR_SECRETS,
-        () => LOOK_AGAIN,
+        () if has_reason("Accepted", Reason::Invalid) => RESYNC_INTERVAL,
+        () if !has_reason("Accepted", Reason::AsDeclared) => RETRY_INTERVAL,
+        () if has_reason("Ready", Reason::NotItsTurn) => RETRY_INTERVAL,
+        () if has_reason("Ready", Reason::OutsideMaintenanceWindow) => WINDOW_POLL_INTERVAL,
+        () if !is_true(&conditions, "Ready") => POD_POLL_INTERVAL,
+        () if has_reason("CertificatesReady", Reason::CertificateMissing) => SECRET_POLL_INTERVAL,
+        () => RESYNC_INTERVAL,
     };
     let api: Api<K> = Api::namespaced(context.client.clone(), &name.namespace);
     status::write(&api, controller, &name.pool, state).await?;

@@ -97,7 +97,7 @@ fn keep_until_next_image(template: &mut Value, running: &Value) {
 }
 
 /// Writes the replica counts, `Ready` and `Degraded` of a pool.
-pub fn scaled(
+pub fn report_replicas(
     deployment: &Deployment,
     desired: i32,
     state: &mut Value,
@@ -113,8 +113,8 @@ pub fn scaled(
     let find = |type_: &str| all.iter().find(|one| one.type_ == type_);
     // The API server takes the Deployment and then none of its pods: a quota is full, or a policy forbids them.
     let failure = find("ReplicaFailure").filter(|one| one.status == "True");
-    if let Some(why) = failure.and_then(|failure| failure.message.as_deref()) {
-        text = format!("{text}; no more can be made: {why}");
+    if let Some(cause) = failure.and_then(|failure| failure.message.as_deref()) {
+        text = format!("{text}; no more can be made: {cause}");
     }
     let reason = match find("Progressing").and_then(|one| one.reason.as_deref()) {
         _ if !seen => Reason::Working,
@@ -148,7 +148,7 @@ pub fn obstacles(deployment: &Deployment, pods: &[Pod], now: Timestamp) -> Vec<O
     let obstacle = |pod: &Pod| {
         let owners = pod.owner_references();
         let old = current.is_some_and(|name| owners.iter().all(|owner| owner.name != name));
-        Some(Obstacle::of(pod, None, now)?.outdated_if(old || !seen))
+        Some(Obstacle::diagnose(pod, None, now)?.outdated_if(old || !seen))
     };
     pods.iter().filter_map(obstacle).collect()
 }

@@ -40,20 +40,20 @@ fn a_failing_pool_returns_to_its_previous_image_at_once() {
 }
 
 #[test]
-fn only_changes_that_can_wait_keep_to_the_window() {
+fn only_non_urgent_changes_wait_for_the_window() {
     let first = applied(json!({}), "a", None, true);
     assert!(!paused(&first));
     let mut waiting = applied(json!({}), "b", Some(&first), true);
     assert!(paused(&waiting));
     waiting.status.as_mut().unwrap().updated_replicas = None;
-    for (why, spec, image, closed, expected) in [
+    for (case, spec, image, closed, expected) in [
         ("scaled", json!({"replicas": 5}), "b", true, true),
         ("the window opens", json!({}), "b", false, false),
         ("taken back", json!({}), "a", true, false),
         ("urgent", json!({"hostname": "mx.test"}), "b", true, false),
     ] {
         let next = applied(spec, image, Some(&waiting), closed);
-        assert_eq!(paused(&next), expected, "{why}");
+        assert_eq!(paused(&next), expected, "{case}");
     }
     let begun = applied(json!({}), "b", Some(&waiting), false);
     assert!(!paused(&applied(json!({}), "b", Some(&begun), true)));
@@ -103,7 +103,7 @@ fn a_rollout_is_told_apart_from_a_failure() {
         }});
         let deployment: Deployment = serde_json::from_value(deployment).unwrap();
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        scaled(&deployment, 2, &mut json!({}), &mut conditions);
+        report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
         assert_eq!(conditions.is("Degraded"), degraded, "{reason}");
         let conditions = conditions.finish(&[]);
         assert_eq!(find(&conditions, "Ready").unwrap().reason, reason);
@@ -131,7 +131,7 @@ fn only_pods_of_the_current_replica_set_stall_a_pool() {
         let deployment: Deployment = serde_json::from_value(deployment).unwrap();
         let now = Timestamp::from_second(300).unwrap();
         let mut conditions = Conditions::new(&[], Some(1), now);
-        scaled(&deployment, 2, &mut json!({}), &mut conditions);
+        report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
         crate::pool::startup::report(obstacles(&deployment, &pods, now), &mut conditions);
         conditions.summarize();
         assert_eq!(conditions.is("Stalled"), stalled, "{message}");

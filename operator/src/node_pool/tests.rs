@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::Deployment;
 use resource::{DeliveryPool, EdgePool, RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
-use super::{delivery, edge, scaled};
+use super::{delivery, edge, report_replicas};
 use crate::conditions::{Conditions, find};
 use crate::names;
 use crate::pool::build;
@@ -51,7 +51,7 @@ fn a_listener_without_tls_gets_none_from_the_certificate_of_another() {
 }
 
 #[test]
-fn an_edge_listens_where_it_may_and_drains_longer_than_clients_come() {
+fn edge_uses_unprivileged_ports_and_has_time_to_drain() {
     let pool = edge_pool(json!({
         "replicas": 3, "drainSeconds": 30,
         "listeners": [
@@ -79,7 +79,7 @@ fn an_edge_listens_where_it_may_and_drains_longer_than_clients_come() {
     for (label, value) in selector.as_object().expect("labels") {
         assert_eq!(&pod["metadata"]["labels"][label], value);
     }
-    let service = edge::service(&pool, &name, edge::Opening::Now);
+    let service = edge::service(&pool, &name, edge::Exposure::Now);
     assert_eq!(service["spec"]["ports"][0]["port"], 25);
     assert!(
         service["spec"]["externalTrafficPolicy"].is_null(),
@@ -118,7 +118,7 @@ fn only_delivery_pods_get_the_sealing_key() {
 
 /// With a field that they did not know, delivery nodes that kept an older image did not start any more.
 #[test]
-fn programs_that_are_older_than_a_field_of_a_delivery_pool_can_read_its_file() {
+fn older_versions_can_read_the_delivery_pool_file() {
     let made = |egress: Value| {
         let spec = serde_json::from_value(json!({"egress": egress})).expect("a good spec");
         let pool = DeliveryPool::new("out", spec);
@@ -157,7 +157,7 @@ fn a_single_node_has_no_disruption_budget() {
 }
 
 #[test]
-fn a_node_asks_for_a_little_unless_people_say_otherwise() {
+fn default_resource_requests_can_be_overridden() {
     let resources = |spec: Value| {
         let pool = edge_pool(spec);
         let name = edge::name(&pool, "mail");
@@ -172,7 +172,7 @@ fn a_node_asks_for_a_little_unless_people_say_otherwise() {
 }
 
 #[test]
-fn labels_of_people_do_not_replace_those_that_choose_the_pods() {
+fn user_labels_do_not_override_selector_labels() {
     let pool =
         edge_pool(json!({"template": {"podLabels": {(names::POOL): "other", "team": "mail"}}}));
     let name = edge::name(&pool, "mail");
@@ -186,7 +186,7 @@ fn labels_of_people_do_not_replace_those_that_choose_the_pods() {
 
 /// Pods whose turn in an upgrade comes later look for it there.
 #[test]
-fn the_declared_image_stands_on_every_pod_whatever_people_write_there() {
+fn image_annotation_cannot_be_overridden() {
     let template = json!({"podAnnotations": {(names::IMAGE): "other", "team": "mail"}});
     let pool = edge_pool(json!({"template": template}));
     let name = edge::name(&pool, "mail");
@@ -208,7 +208,7 @@ fn a_pool_says_why_no_pod_can_be_made_for_its_deployment() {
     }))
     .expect("a Deployment");
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-    scaled(&deployment, 2, &mut json!({}), &mut conditions);
+    report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
     let conditions = conditions.finish(&["Ready"]);
     let ready = find(&conditions, "Ready").expect("it is said");
     assert!(ready.message.starts_with("0 of 2 pods are ready"));

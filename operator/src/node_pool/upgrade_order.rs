@@ -13,7 +13,7 @@ use super::rollout::is_urgent_rollback;
 use crate::context::Context;
 use crate::error::Error;
 use crate::names::{self, Component, PoolName};
-use crate::pool::of_cluster;
+use crate::pool::list_in_cluster;
 use crate::queue_pool::is_ready;
 
 /// The image that a pool's nodes get now.
@@ -22,7 +22,7 @@ pub struct ImageChoice {
     /// The one that is declared, or the one that they run.
     pub image: String,
     /// Why it is not the one that is declared.
-    pub waits: Option<String>,
+    pub wait_reason: Option<String>,
 }
 
 /// Whose nodes run a new image before those of a component get it.
@@ -52,7 +52,7 @@ pub async fn choose_image(
     let mut declared = queue.spec.replicas;
     let mut pools = BTreeSet::new();
     if ahead_of(name.component).contains(&Component::Delivery) {
-        let deliveries = of_cluster(context, &name.namespace, |pool: &DeliveryPool| {
+        let deliveries = list_in_cluster(context, &name.namespace, |pool: &DeliveryPool| {
             pool.spec.cluster_ref.name == name.cluster
         });
         let deliveries = deliveries.await?;
@@ -67,7 +67,7 @@ pub async fn choose_image(
             component,
             ..name.clone()
         };
-        let selected = ListParams::default().labels(&others.of_cluster());
+        let selected = ListParams::default().labels(&others.cluster_selector());
         ahead.extend(pods.list(&selected).await?.items);
     }
     // Delivery nodes that outlive their pool get no other image.
@@ -91,30 +91,31 @@ pub fn image_of(deployment: &Deployment) -> Option<&str> {
 /// they should be, since one that is made anew is not there for a moment.
 fn decide(wanted: &str, running: Option<&str>, declared: usize, ahead: &[Pod]) -> ImageChoice {
     let old = running.filter(|running| *running != wanted);
-    let ahead = ahead.iter().filter(|pod| !is_over(pod));
-    let (having, lacking): (Vec<&Pod>, Vec<&Pod>) = ahead.partition(|pod| has(pod, wanted));
+    let ahead = ahead.iter().filter(|pod| !is_terminating_or_ended(pod));
+    let (having, lacking): (Vec<&Pod>, Vec<&Pod>) =
+        ahead.partition(|pod| is_ready_with_image(pod, wanted));
     let missing = declared.saturating_sub(having.len()).max(lacking.len());
     match old.filter(|_| missing > 0) {
         None => ImageChoice {
             image: wanted.to_owned(),
-            waits: None,
+            wait_reason: None,
         },
         Some(old) => ImageChoice {
             image: old.to_owned(),
-            waits: Some(format!(
+            wait_reason: Some(format!(
                 "the nodes keep {old} until those that get {wanted} before them are ready with it: {missing} of {declared} are not"
             )),
         },
     }
 }
 
-fn has(pod: &Pod, image: &str) -> bool {
+fn is_ready_with_image(pod: &Pod, image: &str) -> bool {
     let own = pod.annotations().get(names::IMAGE);
     own.is_some_and(|own| own == image) && is_ready(pod)
 }
 
 /// It goes, or ended: an evicted pod stays as it failed until somebody clears it away.
-fn is_over(pod: &Pod) -> bool {
+fn is_terminating_or_ended(pod: &Pod) -> bool {
     let status = pod.status.as_ref();
     let phase = status.and_then(|status| status.phase.as_deref());
     pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Failed" | "Succeeded"))
@@ -142,8 +143,15 @@ mod tests {
 
     fn waits(running: Option<&str>, ahead: &[Pod]) -> bool {
         let turn = decide("new", running, 2, ahead);
-        assert_eq!(turn.image, if turn.waits.is_some() { "old" } else { "new" });
-        turn.waits.is_some()
+        assert_eq!(
+            turn.image,
+            if turn.wait_reason.is_some() {
+                "old"
+            } else {
+                "new"
+            }
+        );
+        turn.wait_reason.is_some()
     }
 
     #[test]
@@ -172,14 +180,14 @@ mod tests {
             2,
             &[new(), pod("old", true, none.clone())],
         )
-        .waits;
+        .wait_reason;
         let text = text.expect("it waits");
         assert!(text.ends_with("1 of 2 are not"), "{text}");
     }
 
     /// The last queue pod was deleted and not made yet, and all others had it: delivery nodes went on before it came.
     #[test]
-    fn one_that_is_being_made_anew_is_waited_for() {
+    fn upgrade_waits_for_a_pod_being_recreated() {
         let new = || pod("new", true, json!({}));
         let goes = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         assert!(waits(Some("old"), &[new()]));
@@ -187,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_and_what_is_more_than_declared_is_not_counted() {
+    fn ended_and_surplus_pods_do_not_block_upgrade() {
         let new = || pod("new", true, json!({}));
         let goes = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let failed = json!({"status": {"phase": "Failed"}});

@@ -14,12 +14,12 @@ use crate::ssa;
 use crate::template;
 
 /// The flag by which a node is told its queue.
-pub const QUEUE: &str = "--queue";
+pub const QUEUE_FLAG: &str = "--queue";
 /// After the drain, for the end of the process itself.
 const SPARE_SECONDS: u32 = 10;
 
 /// What a pool's Deployment is made from.
-pub struct Nodes<'a> {
+pub struct DeploymentParams<'a> {
     /// Names and labels.
     pub name: &'a PoolName,
     /// Owner references.
@@ -56,7 +56,7 @@ pub fn any_address(port: u16) -> String {
 }
 
 /// The Deployment.
-pub fn deployment(nodes: Nodes<'_>) -> Value {
+pub fn deployment(nodes: DeploymentParams<'_>) -> Value {
     let name = nodes.name.object();
     let linger = nodes.accept_seconds;
     let mut ports: Vec<Value> =
@@ -108,7 +108,7 @@ pub fn queue_of(pod: &PodSpec) -> Option<&str> {
         .containers
         .iter()
         .flat_map(|one| one.args.iter().flatten());
-    let mut args = args.skip_while(|arg| *arg != QUEUE);
+    let mut args = args.skip_while(|arg| *arg != QUEUE_FLAG);
     args.nth(1).map(String::as_str)
 }
 
@@ -164,7 +164,7 @@ pub fn pki_volume(cluster: &str, leaf: &str) -> Value {
 
 /// What a node asks for when nobody says how much: so little that it always finds a place, and enough not to be the first
 /// that a crowded Kubernetes node ends, as pods that ask for nothing are.
-fn usual_resources() -> Value {
+fn default_resources() -> Value {
     json!({"requests": {"cpu": "100m", "memory": "128Mi"}})
 }
 
@@ -181,7 +181,7 @@ pub fn container(image: &str, args: &[String], template: &Template) -> Value {
         "image": image,
         "imagePullPolicy": crate::image::pull_policy(image),
         "args": args,
-        "resources": template.resources.clone().unwrap_or_else(usual_resources),
+        "resources": template.resources.clone().unwrap_or_else(default_resources),
         "securityContext": {
             "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true,
@@ -227,7 +227,7 @@ pub fn pod(
             .collect();
         spec["imagePullSecrets"] = json!(names);
     }
-    template::place(&mut spec, template, &name.selector());
+    template::apply_placement(&mut spec, template, &name.selector());
     let mut annotations = json!(template.pod_annotations.clone().unwrap_or_default());
     annotations[names::IMAGE] = image;
     json!({"metadata": {"labels": labels, "annotations": annotations}, "spec": spec})

@@ -29,13 +29,15 @@ pub struct Schedule {
 
 impl Schedule {
     /// Evaluates the windows and the annotation that overrides them.
-    pub fn of(cluster: &RelayCluster, now: Timestamp) -> Schedule {
+    pub fn evaluate(cluster: &RelayCluster, now: Timestamp) -> Schedule {
         let windows = &cluster.spec.maintenance_windows;
         let (mut schedule, mut all) = (Schedule::default(), Vec::new());
         for (n, window) in windows.iter().enumerate() {
             match periods(window, now) {
                 Ok(found) => all.extend(found),
-                Err(why) => schedule.invalid = Some(format!("spec.maintenanceWindows[{n}].{why}")),
+                Err(error) => {
+                    schedule.invalid = Some(format!("spec.maintenanceWindows[{n}].{error}"))
+                }
             }
         }
         let future = |time: &Timestamp| *time > now;
@@ -128,7 +130,7 @@ mod tests {
             ("10-25T00:40", true, "10-26T23:00"),
             ("10-25T01:40", false, "10-26T23:00"),
         ] {
-            let schedule = Schedule::of(&cluster, time(now));
+            let schedule = Schedule::evaluate(&cluster, time(now));
             assert_eq!(schedule.closed.is_none(), open, "{now}");
             assert_eq!(schedule.next, Some(time(next)), "{now}");
         }
@@ -137,15 +139,19 @@ mod tests {
     #[test]
     fn an_unknown_zone_is_reported_and_allows_no_restart_unless_overridden() {
         let now = Timestamp::UNIX_EPOCH;
-        assert!(Schedule::of(&cluster(json!([])), now).closed.is_none());
+        assert!(
+            Schedule::evaluate(&cluster(json!([])), now)
+                .closed
+                .is_none()
+        );
         let mut wrong =
             cluster(json!([{"start": "00:00", "durationMinutes": 1440, "timeZone": "Berlin"}]));
-        let schedule = Schedule::of(&wrong, now);
+        let schedule = Schedule::evaluate(&wrong, now);
         assert!(schedule.closed.is_some());
         assert!(schedule.invalid.unwrap().contains("[0].timeZone"));
         wrong
             .annotations_mut()
             .insert(IGNORE_WINDOWS.into(), "true".into());
-        assert!(Schedule::of(&wrong, now).closed.is_none());
+        assert!(Schedule::evaluate(&wrong, now).closed.is_none());
     }
 }

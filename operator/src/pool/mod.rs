@@ -2,14 +2,14 @@
 
 use kube::api::{Api, ListParams};
 use proto::Role;
-use proto::pki::Pair;
+use proto::pki::CertificateAndKey;
 use resource::{RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::error::Error;
 use crate::names::{self, Component, PoolName};
-use crate::pki::{self, Leaf};
+use crate::pki::{self, LeafRequest};
 use crate::ssa::Controller;
 
 pub mod build;
@@ -25,7 +25,7 @@ pub async fn renew_leaf(
     context: &Context,
     name: &PoolName,
     owners: &Value,
-    ca: &Pair,
+    ca: &CertificateAndKey,
     cluster: &RelayClusterSpec,
 ) -> Result<(), Error> {
     let (controller, role) = match name.component {
@@ -33,7 +33,7 @@ pub async fn renew_leaf(
         Component::Delivery => (Controller::DeliveryPool, Role::Delivery),
         Component::Queue => (Controller::QueuePool, Role::Queue),
     };
-    let leaf = Leaf {
+    let leaf = LeafRequest {
         namespace: &name.namespace,
         secret: names::leaf_secret(&name.object()),
         labels: json!(name.labels()),
@@ -47,17 +47,17 @@ pub async fn renew_leaf(
 }
 
 /// Image of a cluster's nodes: what it says, else what it ran before, so that a new operator alone replaces no pod.
-pub fn image_of(cluster: &RelayCluster, usual: &str) -> String {
+pub fn image_of(cluster: &RelayCluster, default_image: &str) -> String {
     let running = cluster
         .status
         .as_ref()
         .and_then(|status| status.image.clone());
     let image = cluster.spec.image.clone().or(running);
-    image.unwrap_or_else(|| usual.to_owned())
+    image.unwrap_or_else(|| default_image.to_owned())
 }
 
 /// All objects of a kind in the cluster's namespace that belong to it, the oldest first.
-pub async fn of_cluster<K>(
+pub async fn list_in_cluster<K>(
     context: &Context,
     namespace: &str,
     belongs: impl Fn(&K) -> bool,

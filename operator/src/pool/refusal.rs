@@ -5,12 +5,12 @@ use kube::Resource;
 use kube::core::Status;
 use resource::Condition;
 
-use crate::conditions::{Conditions, Reason, says};
+use crate::conditions::{Conditions, Reason, has_message};
 use crate::context::Context;
 use crate::error::Error;
 
 /// A longer message, a list of a hundred faults perhaps, helps nobody; the API server takes 32,768 characters of a condition.
-const TEXT_OCTETS_MAX: usize = 4096;
+const TEXT_BYTES_MAX: usize = 4096;
 /// How a message begins by which server-side apply refuses a field that it does not know or that has another type: with 500
 /// (kubernetes#122480), as if the fault were the server's.
 pub(super) const NO_SUCH_FIELD: &str = "failed to create typed patch object";
@@ -26,7 +26,7 @@ pub struct Refusal {
 
 impl Refusal {
     /// `None`: it is another error, which may pass by itself.
-    pub fn of(error: &Error) -> Option<Refusal> {
+    pub fn from_error(error: &Error) -> Option<Refusal> {
         let (reason, text) = match error {
             Error::Api(kube::Error::Api(status)) => {
                 let text = format!("the API server refuses it: {}", status.message);
@@ -39,18 +39,18 @@ impl Refusal {
             }
             _ => return None,
         };
-        let text = cut(&text, TEXT_OCTETS_MAX).to_owned();
+        let text = truncate(&text, TEXT_BYTES_MAX).to_owned();
         Some(Refusal { reason, text })
     }
 
-    /// Like [`Refusal::of`], and also what the operator itself refuses, such as overwriting somebody else's Secret.
+    /// Like [`Refusal::from_error`], and also what the operator itself refuses, such as overwriting somebody else's Secret.
     pub fn including_own(error: &Error) -> Option<Refusal> {
         match error {
             Error::Refused(text) => Some(Refusal {
                 reason: Reason::Rejected,
-                text: cut(text, TEXT_OCTETS_MAX).to_owned(),
+                text: truncate(text, TEXT_BYTES_MAX).to_owned(),
             }),
-            other => Refusal::of(other),
+            other => Refusal::from_error(other),
         }
     }
 
@@ -59,7 +59,7 @@ impl Refusal {
     where
         K: Resource<DynamicType = ()>,
     {
-        if before.iter().any(|old| says(old, &self.text)) {
+        if before.iter().any(|old| has_message(old, &self.text)) {
             return;
         }
         context
@@ -79,8 +79,8 @@ fn reason(status: &Status) -> Option<Reason> {
 }
 
 /// At most so many octets of a text.
-fn cut(text: &str, octets: usize) -> &str {
-    let mut end = text.len().min(octets);
+fn truncate(text: &str, max_bytes: usize) -> &str {
+    let mut end = text.len().min(max_bytes);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
@@ -89,7 +89,7 @@ fn cut(text: &str, octets: usize) -> &str {
 
 /// Tells people of a refusal, and gives the error back: after the status is written it makes the controller pause, longer each time.
 /// Any other failure is returned as one.
-pub async fn tell<K>(
+pub async fn report<K>(
     context: &Context,
     object: &K,
     before: &[Condition],
@@ -135,33 +135,33 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_of_what_does_not_pass_by_itself_in_the_api_servers_words() {
-        let said = |code, message| Refusal::of(&answered(code, message));
-        let invalid = said(422, "tolerations[0].operator: Invalid value").expect("a refusal");
+    fn permanent_errors_are_reported_with_the_api_message() {
+        let classify = |code, message| Refusal::from_error(&answered(code, message));
+        let invalid = classify(422, "tolerations[0].operator: Invalid value").expect("a refusal");
         assert_eq!(invalid.reason, Reason::Invalid);
         assert!(
             invalid
                 .text
                 .ends_with("tolerations[0].operator: Invalid value")
         );
-        let quota = said(403, "exceeded quota: mail").expect("a refusal");
+        let quota = classify(403, "exceeded quota: mail").expect("a refusal");
         assert_eq!(quota.reason, Reason::Rejected);
         let unknown = "failed to create typed patch object (mail/front-edge; apps/v1, Kind=Deployment): \
                        .spec.template.spec.tolerations[0].kee: field not declared in schema";
-        let unknown = said(500, unknown).expect("a refusal");
+        let unknown = classify(500, unknown).expect("a refusal");
         assert_eq!(unknown.reason, Reason::Invalid);
         let template = serde_json::from_str::<u8>("{}").expect_err("no number");
-        assert!(Refusal::of(&Error::Object(template)).is_some());
+        assert!(Refusal::from_error(&Error::Object(template)).is_some());
         for (code, message) in [(500, "etcd is away"), (409, "conflict"), (429, "later")] {
-            assert_eq!(said(code, message), None, "{code}");
+            assert_eq!(classify(code, message), None, "{code}");
         }
     }
 
     #[test]
-    fn a_long_message_is_cut_between_letters() {
-        assert_eq!(cut("ready", 8), "ready");
-        assert_eq!(cut("grün", 3), "gr");
-        let long = Refusal::of(&answered(422, &"x".repeat(40_000))).expect("a refusal");
-        assert_eq!(long.text.len(), TEXT_OCTETS_MAX);
+    fn long_message_is_truncated_at_a_char_boundary() {
+        assert_eq!(truncate("ready", 8), "ready");
+        assert_eq!(truncate("grün", 3), "gr");
+        let long = Refusal::from_error(&answered(422, &"x".repeat(40_000))).expect("a refusal");
+        assert_eq!(long.text.len(), TEXT_BYTES_MAX);
     }
 }

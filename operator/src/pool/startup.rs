@@ -41,7 +41,7 @@ type Cause = (Reason, String, SignedDuration);
 
 impl Obstacle {
     /// Examines a pod, and its volume claim if it has one.
-    pub fn of(
+    pub fn diagnose(
         pod: &Pod,
         claim: Option<&PersistentVolumeClaim>,
         now: Timestamp,

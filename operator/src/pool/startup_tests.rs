@@ -43,7 +43,7 @@ fn exit(reason: &str) -> Value {
 fn obstacle(pod: &Value, claim: &Value, second: i64) -> Option<Obstacle> {
     let pod: Pod = serde_json::from_value(pod.clone()).unwrap();
     let claim: Option<PersistentVolumeClaim> = serde_json::from_value(claim.clone()).unwrap();
-    Obstacle::of(
+    Obstacle::diagnose(
         &pod,
         claim.as_ref(),
         Timestamp::from_second(second).unwrap(),

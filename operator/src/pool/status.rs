@@ -18,14 +18,14 @@ pub const CLUSTER_GENERATION: &str = "observedClusterGeneration";
 /// Writes a pool's status. Where the definitions are older than the operator, it leaves out the fields that they lack.
 pub async fn write<K>(
     api: &Api<K>,
-    who: Controller,
+    controller: Controller,
     name: &str,
     mut status: Value,
 ) -> kube::Result<()>
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
 {
-    match ssa::apply_status(api, who, name, &status).await {
+    match ssa::apply_status(api, controller, name, &status).await {
         Err(kube::Error::Api(error)) if error.message.starts_with(NO_SUCH_FIELD) => {}
         outcome => return outcome,
     }
@@ -34,7 +34,7 @@ where
     for member in members.into_iter().flatten() {
         member["machine"] = Value::Null;
     }
-    ssa::apply_status(api, who, name, &ssa::without_nulls(status)).await
+    ssa::apply_status(api, controller, name, &ssa::without_nulls(status)).await
 }
 
 /// The state of a pool of any kind.
@@ -50,7 +50,7 @@ pub struct PoolState {
 
 impl PoolState {
     /// Reads it from a pool.
-    pub fn of<K>(pool: &K) -> PoolState
+    pub fn from_pool<K>(pool: &K) -> PoolState
     where
         K: Resource<DynamicType = ()> + HasStatus,
         K::Status: Serialize,
@@ -78,22 +78,23 @@ pub fn aggregate(cluster: &RelayCluster, pools: &[PoolState], conditions: &mut C
         let pool = current.find(|pool| is_true(&pool.conditions, type_) == holds)?;
         Some((&pool.name, find(&pool.conditions, type_)?))
     };
-    if let Some((pool, why)) = first("Stalled", true).or_else(|| first("Ready", false)) {
-        conditions.inherit("Ready", false, pool, why);
+    if let Some((pool, cause)) = first("Stalled", true).or_else(|| first("Ready", false)) {
+        conditions.inherit("Ready", false, pool, cause);
         let stalled = pools
             .iter()
             .filter(|other| other.is_current(cluster) && is_true(&other.conditions, "Stalled"));
         for other in stalled.skip(1) {
-            let why = find(&other.conditions, "Stalled").map_or("", |why| why.message.as_str());
-            conditions.append("Ready", &format!("{}: {why}", other.name));
+            let cause =
+                find(&other.conditions, "Stalled").map_or("", |cause| cause.message.as_str());
+            conditions.append("Ready", &format!("{}: {cause}", other.name));
         }
     } else if let Some(pool) = pools.iter().find(|pool| !pool.is_current(cluster)) {
         let text = format!("{}: the latest change is not applied yet", pool.name);
         conditions.set("Ready", false, Reason::Working, text);
     }
     for type_ in ["Progressing", "Degraded"] {
-        if let Some((pool, why)) = first(type_, true) {
-            conditions.inherit(type_, true, pool, why);
+        if let Some((pool, cause)) = first(type_, true) {
+            conditions.inherit(type_, true, pool, cause);
         }
     }
 }
@@ -118,11 +119,11 @@ mod tests {
             conditions: conditions.finish(&[]),
             ..EdgePoolStatus::default()
         });
-        PoolState::of(&pool)
+        PoolState::from_pool(&pool)
     }
 
     #[test]
-    fn a_cluster_is_ready_only_when_its_pools_are_ready_with_the_latest_specs() {
+    fn cluster_is_ready_only_with_current_ready_pools() {
         let mut cluster = RelayCluster::new("postroad", Default::default());
         cluster.metadata.generation = Some(7);
         for (pools, expected) in [

@@ -8,31 +8,31 @@ use kube::ResourceExt;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use proto::Role;
 use proto::client::{AdminClient, CallError};
-use proto::pki::Pair;
+use proto::pki::CertificateAndKey;
 use proto::v1::AddNodeRequest;
 use resource::Retention;
 use serde_json::json;
 
-use super::build::{self, Parts};
+use super::build::{self, PoolInputs};
 use super::dry_run::dry_run;
-use super::ended::why;
-use super::observe::Seen;
+use super::ended::termination_reason;
+use super::observe::PoolSnapshot;
 use super::plan::Step;
 use crate::context::Context;
 use crate::deletion::delete;
 use crate::error::Error;
 use crate::image::require_architectures;
 use crate::names::{self, CLIENT_PORT, PEER_PORT};
-use crate::pki::{self, Leaf};
+use crate::pki::{self, LeafRequest};
 use crate::ssa::{self, Controller};
 use crate::{fail_point, gitops};
 
 /// Does it.
-pub async fn act(
+pub async fn execute_step(
     context: &Context,
-    parts: &Parts<'_>,
-    seen: &Seen,
-    ca: &Pair,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+    ca: &CertificateAndKey,
     admin: &AdminClient,
     step: &Step,
 ) -> Result<(), Error> {
@@ -51,7 +51,7 @@ pub async fn act(
             let claim = seen.observed.claims.get(node);
             // Before the pod: whoever dies in between leaves a mark too many, and all first claims are there by now.
             if claim.is_some_and(|claim| !claim.used) {
-                mark(parts, &claims, *node, names::USED).await?;
+                annotate_claim(parts, &claims, *node, names::USED).await?;
                 fail_point::after("claim-marked");
             }
             create(&pods, &pod_of(context, parts, seen, *node), "pod-created").await
@@ -70,16 +70,18 @@ pub async fn act(
                 client_address: format!("{host}:{CLIENT_PORT}"),
                 zone: String::new(),
             };
-            asked(admin.add_node(add).await, "node-added")
+            check_response(admin.add_node(add).await, "node-added")
         }
-        Step::RemoveNode { node } => asked(admin.remove_node(*node).await, "node-removed"),
-        Step::MoveLeaders { node } => asked(admin.move_leaders(*node).await, "leaders-moved"),
+        Step::RemoveNode { node } => check_response(admin.remove_node(*node).await, "node-removed"),
+        Step::MoveLeaders { node } => {
+            check_response(admin.move_leaders(*node).await, "leaders-moved")
+        }
         Step::SetReplicationFactor { factor } => {
             let factor = u32::try_from(*factor).unwrap_or(u32::MAX);
-            asked(admin.set_replication_factor(factor).await, "copies-set")
+            check_response(admin.set_replication_factor(factor).await, "copies-set")
         }
         Step::DeletePod { node } => {
-            if comes_again(seen, *node) {
+            if will_be_recreated(seen, *node) {
                 dry_run(
                     &pods,
                     pod_of(context, parts, seen, *node),
@@ -102,9 +104,9 @@ pub async fn act(
 /// Makes a pod in the place of one that ended for good.
 async fn replace(
     context: &Context,
-    parts: &Parts<'_>,
-    seen: &Seen,
-    ca: &Pair,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+    ca: &CertificateAndKey,
     pods: &Api<Pod>,
     node: u64,
 ) -> Result<(), Error> {
@@ -112,15 +114,18 @@ async fn replace(
         return Ok(());
     };
     let name = ended.name_any();
-    let text = format!("the pod {name} ended for good: {}", why(ended));
+    let text = format!(
+        "the pod {name} ended for good: {}",
+        termination_reason(ended)
+    );
     context.warn(parts.pool, "PodEnded", text).await;
     renew_leaf(context, parts, node, ca).await?;
     // That very one: another of its name may run.
-    let that = DeleteParams::background().preconditions(Preconditions {
+    let params = DeleteParams::background().preconditions(Preconditions {
         uid: ended.uid(),
         resource_version: None,
     });
-    match pods.delete(&name, &that).await {
+    match pods.delete(&name, &params).await {
         Ok(_) => fail_point::after("pod-deleted"),
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
         Err(error) => return Err(error.into()),
@@ -133,7 +138,12 @@ async fn replace(
 }
 
 /// The pod of a node, as it is declared now.
-fn pod_of(context: &Context, parts: &Parts<'_>, seen: &Seen, node: u64) -> serde_json::Value {
+fn pod_of(
+    context: &Context,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+    node: u64,
+) -> serde_json::Value {
     let claim = seen.observed.claims.get(&node);
     let initial = claim.and_then(|claim| claim.initial.as_ref());
     let mut pod = build::pod(parts, node, initial, is_member(seen, node));
@@ -142,15 +152,15 @@ fn pod_of(context: &Context, parts: &Parts<'_>, seen: &Seen, node: u64) -> serde
 }
 
 /// A pod of this node is made anew when the present one has gone: the queue has the node, or does not say.
-fn comes_again(seen: &Seen, node: u64) -> bool {
+fn will_be_recreated(seen: &PoolSnapshot, node: u64) -> bool {
     let queue = seen.observed.queue.as_ref();
     let known = queue.is_none_or(|queue| queue.members.contains_key(&node));
     known && seen.observed.claims.contains_key(&node)
 }
 
 /// The queue's no is an answer; that it gave none is a failure.
-fn asked(answer: Result<String, CallError>, write: &str) -> Result<(), Error> {
-    match answer {
+fn check_response(response: Result<String, CallError>, write: &str) -> Result<(), Error> {
+    match response {
         Ok(text) => {
             tracing::info!("{text}");
             fail_point::after(write);
@@ -182,7 +192,7 @@ where
 
 /// The claim of a node that left: deleted, or marked, so that nobody takes it for one of a member.
 async fn retire(
-    parts: &Parts<'_>,
+    parts: &PoolInputs<'_>,
     claims: &Api<PersistentVolumeClaim>,
     node: u64,
 ) -> Result<(), Error> {
@@ -190,24 +200,24 @@ async fn retire(
     if parts.pool.spec.storage.when_scaled == Retention::Delete {
         return delete(claims, &claim).await;
     }
-    mark(parts, claims, node, names::RETIRED).await
+    annotate_claim(parts, claims, node, names::RETIRED).await
 }
 
 /// Notes on the claim of a node what became of it.
-async fn mark(
-    parts: &Parts<'_>,
+async fn annotate_claim(
+    parts: &PoolInputs<'_>,
     claims: &Api<PersistentVolumeClaim>,
     node: u64,
-    note: &str,
+    annotation: &str,
 ) -> Result<(), Error> {
     let claim = names::queue_claim(&parts.name.pool, node);
-    let marked = json!({"metadata": {"annotations": {note: node.to_string()}}});
+    let marked = json!({"metadata": {"annotations": {annotation: node.to_string()}}});
     let merge = PatchParams::default();
     claims.patch(&claim, &merge, &Patch::Merge(&marked)).await?;
     Ok(())
 }
 
-fn is_member(seen: &Seen, node: u64) -> bool {
+fn is_member(seen: &PoolSnapshot, node: u64) -> bool {
     let queue = seen.observed.queue.as_ref();
     queue.is_some_and(|queue| {
         let member = queue.members.get(&node);
@@ -216,7 +226,11 @@ fn is_member(seen: &Seen, node: u64) -> bool {
 }
 
 /// The label by which the disruption budget counts follows what the queue says, and the autoscaler's annotation follows the spec.
-pub async fn label_members(context: &Context, parts: &Parts<'_>, seen: &Seen) -> Result<(), Error> {
+pub async fn label_members(
+    context: &Context,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+) -> Result<(), Error> {
     let (name, evictable) = (parts.name, build::safe_to_evict(parts));
     if seen.observed.queue.is_none() {
         return Ok(());
@@ -247,8 +261,8 @@ pub async fn label_members(context: &Context, parts: &Parts<'_>, seen: &Seen) ->
 /// Protects the claims that an older operator made from pruning.
 pub async fn protect_claims(
     context: &Context,
-    parts: &Parts<'_>,
-    seen: &Seen,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
 ) -> Result<(), Error> {
     let claims: Api<PersistentVolumeClaim> =
         Api::namespaced(context.client.clone(), &parts.name.namespace);
@@ -262,8 +276,8 @@ pub async fn protect_claims(
 /// its storage class lets it.
 pub async fn grow_volumes(
     context: &Context,
-    parts: &Parts<'_>,
-    seen: &Seen,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
 ) -> Result<Option<String>, Error> {
     let size = &parts.pool.spec.storage.size;
     let claims: Api<PersistentVolumeClaim> =
@@ -285,7 +299,7 @@ pub async fn grow_volumes(
         {
             Ok(_) => {
                 let text = format!("the volume of node {node} grows to {size}");
-                context.tell(parts.pool, "VolumeGrows", text).await;
+                context.info(parts.pool, "VolumeGrows", text).await;
             }
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 422) => {
                 let replicas = parts.pool.spec.replicas;
@@ -306,9 +320,9 @@ pub async fn grow_volumes(
 /// Certificates of all nodes that have a pod, made anew in time; says when each ends.
 pub async fn renew_leaves(
     context: &Context,
-    parts: &Parts<'_>,
-    seen: &Seen,
-    ca: &Pair,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+    ca: &CertificateAndKey,
 ) -> Result<BTreeMap<u64, Timestamp>, Error> {
     let mut ends = BTreeMap::new();
     for node in seen.pods.keys() {
@@ -320,11 +334,11 @@ pub async fn renew_leaves(
 
 async fn renew_leaf(
     context: &Context,
-    parts: &Parts<'_>,
+    parts: &PoolInputs<'_>,
     node: u64,
-    ca: &Pair,
+    ca: &CertificateAndKey,
 ) -> Result<Option<Timestamp>, Error> {
-    let leaf = Leaf {
+    let leaf = LeafRequest {
         namespace: &parts.name.namespace,
         secret: names::leaf_secret(&names::queue_pod(&parts.name.pool, node)),
         labels: json!(parts.name.labels()),
@@ -334,8 +348,8 @@ async fn renew_leaf(
     };
     let tls = &parts.cluster.spec.internal_tls;
     let ensured = pki::ensure_leaf(&context.client, Controller::QueuePool, ca, tls, leaf).await?;
-    if ensured.made {
+    if ensured.issued {
         fail_point::after("certificate-made");
     }
-    Ok(ensured.ends)
+    Ok(ensured.expires)
 }

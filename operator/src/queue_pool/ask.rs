@@ -10,26 +10,26 @@ use proto::v1::{MemberNode, MembersResponse, NodeStatus};
 /// A queue that does not answer by then does not answer: the next look is not far.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// Entries that a copy may lack while it is still in step: what is on its way under load.
-const IN_STEP_LAG: u64 = 10_000;
+const IN_SYNC_LAG_MAX: u64 = 10_000;
 
 /// The queue as it says.
 #[derive(Clone, Debug, Default)]
-pub struct Answer {
+pub struct QueueReport {
     /// Its nodes by id.
     pub nodes: BTreeMap<u64, Node>,
     /// Raft groups, the control group included.
     pub groups: usize,
     /// Those that somebody leads.
-    pub led: usize,
+    pub with_leader: usize,
     /// Those with all their copies in step.
-    pub in_step: usize,
+    pub in_sync: usize,
     /// The voters of each group; empty without an overview.
     pub voters: Vec<Vec<u64>>,
     /// What only the leader of the control group knows; `None` while there is none.
     pub overview: Option<Overview>,
 }
 
-/// See [`Answer::overview`].
+/// See [`QueueReport::overview`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Overview {
     /// No id up to this one may be given to another disk.
@@ -42,7 +42,7 @@ pub struct Overview {
 
 /// Where a node is in its life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Stage {
+pub enum MemberStage {
     /// Added, and not heard of yet.
     Joining,
     /// It says that it is there.
@@ -58,11 +58,11 @@ pub enum Stage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     /// Where it is in its life.
-    pub stage: Stage,
+    pub stage: MemberStage,
     /// Not heard of for so long.
     pub silent_ms: u64,
     /// It was asked not to lead.
-    pub rests: bool,
+    pub avoids_leadership: bool,
     /// Of its program; empty: not known.
     pub version: String,
     /// Where it is, as it says itself; empty: not known.
@@ -79,9 +79,9 @@ pub struct Node {
 ///
 /// # Errors
 /// Why no node answered.
-pub async fn ask(admin: &AdminClient) -> Result<Answer, String> {
+pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, String> {
     if let Ok(Ok(members)) = tokio::time::timeout(TIMEOUT, admin.members()).await {
-        return Ok(whole(&members));
+        return Ok(from_members(&members));
     }
     let statuses = tokio::time::timeout(TIMEOUT, admin.statuses())
         .await
@@ -96,42 +96,42 @@ pub async fn ask(admin: &AdminClient) -> Result<Answer, String> {
     }
     match answered.is_empty() {
         true => Err(last),
-        false => Ok(put_together(&answered)),
+        false => Ok(merge_statuses(&answered)),
     }
 }
 
 /// The answer of the control group's leader.
-fn whole(members: &MembersResponse) -> Answer {
+fn from_members(members: &MembersResponse) -> QueueReport {
     let node = |node: &MemberNode| Node {
         stage: match node.state.as_str() {
-            "Joining" => Stage::Joining,
-            "Ready" => Stage::Ready,
-            "Leaving" => Stage::Leaving,
-            _ => Stage::Silent,
+            "Joining" => MemberStage::Joining,
+            "Ready" => MemberStage::Ready,
+            "Leaving" => MemberStage::Leaving,
+            _ => MemberStage::Silent,
         },
         silent_ms: node.silent_ms,
-        rests: node.rests_ms > 0,
+        avoids_leadership: node.rests_ms > 0,
         version: node.version.clone(),
         zone: node.zone.clone(),
         machine: node.machine.clone(),
         groups: node.groups as usize,
         leads: node.leads as usize,
     };
-    let speaks = |id: &u64| {
+    let is_reporting = |id: &u64| {
         let mut nodes = members.nodes.iter();
         nodes.any(|node| node.node == *id && !["Silent", "Joining"].contains(&node.state.as_str()))
     };
     let groups = members.groups.iter();
-    let in_step = groups.clone().filter(|group| {
+    let in_sync = groups.clone().filter(|group| {
         let moved = group.voters == group.placed && group.learners.is_empty();
-        let heard = group.voters.iter().all(speaks);
-        group.leader_node > 0 && moved && heard && group.lag <= IN_STEP_LAG
+        let all_reporting = group.voters.iter().all(is_reporting);
+        group.leader_node > 0 && moved && all_reporting && group.lag <= IN_SYNC_LAG_MAX
     });
-    Answer {
+    QueueReport {
         nodes: members.nodes.iter().map(|n| (n.node, node(n))).collect(),
         groups: members.groups.len(),
-        led: groups.clone().filter(|group| group.leader_node > 0).count(),
-        in_step: in_step.count(),
+        with_leader: groups.clone().filter(|group| group.leader_node > 0).count(),
+        in_sync: in_sync.count(),
         voters: groups.map(|group| group.voters.clone()).collect(),
         overview: Some(Overview {
             highest_node: members.highest_node,
@@ -142,8 +142,8 @@ fn whole(members: &MembersResponse) -> Answer {
 }
 
 /// Each node tells of all nodes and of its own copies; leaders tell how far their followers are.
-fn put_together(answered: &[NodeStatus]) -> Answer {
-    let mut answer = Answer::default();
+fn merge_statuses(answered: &[NodeStatus]) -> QueueReport {
+    let mut answer = QueueReport::default();
     for status in answered {
         for node in &status.nodes {
             answer.nodes.entry(node.node).or_default();
@@ -156,15 +156,15 @@ fn put_together(answered: &[NodeStatus]) -> Answer {
             groups.entry(group.group).or_default();
         }
         for group in leads.clone() {
-            let reached = |lag: u64| lag <= IN_STEP_LAG;
+            let reached = |lag: u64| lag <= IN_SYNC_LAG_MAX;
             let mut copies = group.progress.iter();
-            let in_step = copies.all(|copy| {
+            let in_sync = copies.all(|copy| {
                 copy.recent_active && reached(group.last_index.saturating_sub(copy.matched))
             });
-            groups.insert(group.group, (true, in_step));
+            groups.insert(group.group, (true, in_sync));
         }
         let known = Node {
-            stage: Stage::Ready,
+            stage: MemberStage::Ready,
             version: status.version.clone(),
             groups: status.groups.len(),
             leads: leads.count(),
@@ -173,8 +173,11 @@ fn put_together(answered: &[NodeStatus]) -> Answer {
         answer.nodes.insert(status.node, known);
     }
     answer.groups = groups.len();
-    answer.led = groups.values().filter(|(led, _)| *led).count();
-    answer.in_step = groups.values().filter(|(_, in_step)| *in_step).count();
+    answer.with_leader = groups
+        .values()
+        .filter(|(with_leader, _)| *with_leader)
+        .count();
+    answer.in_sync = groups.values().filter(|(_, in_sync)| *in_sync).count();
     answer
 }
 

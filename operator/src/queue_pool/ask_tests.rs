@@ -54,18 +54,21 @@ fn silent_nodes_groups_without_leader_and_copies_that_lag_are_seen() {
             group(2, "Follower", 0),
         ],
     );
-    let answer = put_together(&[first, second]);
-    assert_eq!((answer.groups, answer.led, answer.in_step), (3, 2, 1));
+    let answer = merge_statuses(&[first, second]);
+    assert_eq!(
+        (answer.groups, answer.with_leader, answer.in_sync),
+        (3, 2, 1)
+    );
     assert_eq!(answer.nodes.len(), 3);
     assert_eq!(
         (answer.nodes[&1].leads, answer.nodes[&3].stage),
-        (2, Stage::Silent)
+        (2, MemberStage::Silent)
     );
     assert_eq!(answer.overview, None, "single nodes are no overview");
 }
 
 #[test]
-fn a_group_is_in_step_when_it_is_where_it_should_be_and_all_who_hold_it_speak() {
+fn group_is_in_sync_when_placed_and_all_voters_report() {
     let node = |node: u64, state: &str| MemberNode {
         node,
         state: state.into(),
@@ -97,9 +100,12 @@ fn a_group_is_in_step_when_it_is_where_it_should_be_and_all_who_hold_it_speak() 
         moves_left: 1,
         ..MembersResponse::default()
     };
-    let answer = whole(&members);
-    assert_eq!((answer.groups, answer.led, answer.in_step), (5, 4, 1));
-    assert_eq!(answer.nodes[&2].stage, Stage::Leaving);
+    let answer = from_members(&members);
+    assert_eq!(
+        (answer.groups, answer.with_leader, answer.in_sync),
+        (5, 4, 1)
+    );
+    assert_eq!(answer.nodes[&2].stage, MemberStage::Leaving);
     let overview = answer.overview.expect("its leader answered");
     assert_eq!((overview.highest_node, overview.moves_left), (7, 1));
     assert_eq!(overview.replication_factor, 3);

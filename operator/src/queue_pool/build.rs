@@ -17,7 +17,7 @@ use crate::template;
 const GRACE_SECONDS: u32 = 60;
 
 /// What the objects of one queue pool are made from.
-pub struct Parts<'a> {
+pub struct PoolInputs<'a> {
     /// As declared.
     pub pool: &'a QueuePool,
     /// Its cluster.
@@ -96,13 +96,13 @@ pub fn disruption_budget(pool: &QueuePool, name: &PoolName, members: usize) -> O
 
 /// Volume claim of a node. It belongs to nobody, whatever `whenDeleted` says: that may change, and whoever collects garbage
 /// does not wait for a finalizer. `finalizer` takes it away when the pool goes, if it is to go then.
-pub fn claim(parts: &Parts<'_>, node: u64, initial: Option<&BTreeSet<u64>>) -> Value {
-    let storage = &parts.pool.spec.storage;
-    let mut labels = parts.name.labels();
+pub fn claim(inputs: &PoolInputs<'_>, node: u64, initial: Option<&BTreeSet<u64>>) -> Value {
+    let storage = &inputs.pool.spec.storage;
+    let mut labels = inputs.name.labels();
     labels.insert(names::NODE_ID.into(), json!(node.to_string()));
-    labels.insert(names::CLUSTER_ID.into(), json!(parts.cluster_id));
+    labels.insert(names::CLUSTER_ID.into(), json!(inputs.cluster_id));
     let mut metadata =
-        json!({"name": names::queue_claim(&parts.name.pool, node), "labels": labels});
+        json!({"name": names::queue_claim(&inputs.name.pool, node), "labels": labels});
     if let Some(initial) = initial {
         let list: Vec<String> = initial.iter().map(u64::to_string).collect();
         metadata["annotations"] = json!({names::INITIAL_CLUSTER: list.join(",")});
@@ -121,11 +121,11 @@ pub fn claim(parts: &Parts<'_>, node: u64, initial: Option<&BTreeSet<u64>>) -> V
 
 /// Digest of what people can see of a pod: another one makes a new pod. What a newer operator writes differently is not in it,
 /// so that an operator's upgrade alone replaces no pod.
-pub fn hash(parts: &Parts<'_>) -> String {
-    let template = template::merge(&parts.cluster.spec.template, &parts.pool.spec.template);
+pub fn hash(inputs: &PoolInputs<'_>) -> String {
+    let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
     let seen = json!({
-        "image": parts.image,
-        "pullSecrets": parts.cluster.spec.image_pull_secrets,
+        "image": inputs.image,
+        "pullSecrets": inputs.cluster.spec.image_pull_secrets,
         "template": template,
     });
     names::digest(&seen.to_string())
@@ -133,18 +133,23 @@ pub fn hash(parts: &Parts<'_>) -> String {
 
 /// Whether the cluster autoscaler may evict the pods, within the disruption budget. Unless told so, it leaves pods of a custom
 /// controller alone. Evicting the only copy of a shard would interrupt mail.
-pub fn safe_to_evict(parts: &Parts<'_>) -> String {
-    let template = template::merge(&parts.cluster.spec.template, &parts.pool.spec.template);
+pub fn safe_to_evict(inputs: &PoolInputs<'_>) -> String {
+    let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
     let declared = template
         .pod_annotations
         .unwrap_or_default()
         .remove(names::SAFE_TO_EVICT);
-    declared.unwrap_or_else(|| (parts.pool.spec.replication_factor > 1).to_string())
+    declared.unwrap_or_else(|| (inputs.pool.spec.replication_factor > 1).to_string())
 }
 
 /// Pod of a node. `initial` is the list of the first nodes if it is one of them: only such a node may begin on an empty disk.
-pub fn pod(parts: &Parts<'_>, node: u64, initial: Option<&BTreeSet<u64>>, joined: bool) -> Value {
-    let (pool, namespace) = (&parts.name.pool, &parts.name.namespace);
+pub fn pod(
+    inputs: &PoolInputs<'_>,
+    node: u64,
+    initial: Option<&BTreeSet<u64>>,
+    joined: bool,
+) -> Value {
+    let (pool, namespace) = (&inputs.name.pool, &inputs.name.namespace);
     let host = |node: u64| names::queue_host(pool, namespace, node);
     let (list, state) = match initial {
         Some(initial) => (initial.clone(), "new"),
@@ -158,11 +163,11 @@ pub fn pod(parts: &Parts<'_>, node: u64, initial: Option<&BTreeSet<u64>>, joined
         .collect();
     let mut args: Vec<String> = vec!["queue".into()];
     let mut flag = |name: &str, value: String| args.extend([format!("--{name}"), value]);
-    flag("cluster-id", parts.cluster_id.into());
+    flag("cluster-id", inputs.cluster_id.into());
     flag("node-id", node.to_string());
     flag("initial-cluster", list.join(","));
     flag("initial-cluster-state", state.into());
-    flag("shards", parts.pool.spec.shards.to_string());
+    flag("shards", inputs.pool.spec.shards.to_string());
     flag("replication-factor", copies.to_string());
     flag("advertise", format!("{}:{PEER_PORT}", host(node)));
     flag("advertise-client", format!("{}:{CLIENT_PORT}", host(node)));
@@ -173,8 +178,8 @@ pub fn pod(parts: &Parts<'_>, node: u64, initial: Option<&BTreeSet<u64>>, joined
     flag("admin-listen", build::any_address(ADMIN_PORT));
     flag("log-format", "json".into());
 
-    let template = template::merge(&parts.cluster.spec.template, &parts.pool.spec.template);
-    let mut container = build::container(parts.image, &args, &template);
+    let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
+    let mut container = build::container(inputs.image, &args, &template);
     let port =
         |name: &str, number: u16| json!({"name": name, "containerPort": number, "protocol": "TCP"});
     container["ports"] = json!([
@@ -194,25 +199,25 @@ pub fn pod(parts: &Parts<'_>, node: u64, initial: Option<&BTreeSet<u64>>, joined
     ]);
     let pod_name = names::queue_pod(pool, node);
     let volumes = vec![
-        build::pki_volume(&parts.name.cluster, &names::leaf_secret(&pod_name)),
+        build::pki_volume(&inputs.name.cluster, &names::leaf_secret(&pod_name)),
         json!({"name": "data", "persistentVolumeClaim": {"claimName": names::queue_claim(pool, node)}}),
     ];
-    let mut pod = build::pod(parts.cluster, parts.name, &template, container, volumes);
+    let mut pod = build::pod(inputs.cluster, inputs.name, &template, container, volumes);
     pod["apiVersion"] = json!("v1");
     pod["kind"] = json!("Pod");
     pod["metadata"]["name"] = json!(pod_name);
-    pod["metadata"]["ownerReferences"] = ssa::owner(parts.pool);
+    pod["metadata"]["ownerReferences"] = ssa::owner(inputs.pool);
     pod["metadata"]["labels"][names::NODE_ID] = json!(node.to_string());
     if joined {
         pod["metadata"]["labels"][names::MEMBER] = json!("joined");
     }
-    pod["metadata"]["annotations"][names::TEMPLATE_HASH] = json!(hash(parts));
-    pod["metadata"]["annotations"][names::SAFE_TO_EVICT] = json!(safe_to_evict(parts));
+    pod["metadata"]["annotations"][names::TEMPLATE_HASH] = json!(hash(inputs));
+    pod["metadata"]["annotations"][names::SAFE_TO_EVICT] = json!(safe_to_evict(inputs));
     // The scheduler ignores the spread constraints on machines without a zone label. A preference leaves no pod Pending.
     let apart = &mut pod["spec"]["affinity"]["podAntiAffinity"];
     if apart.is_null() {
         *apart = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": {
-            "topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": parts.name.selector()},
+            "topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": inputs.name.selector()},
         }}]});
     }
     // Both, or the pod has no name in the DNS and the first election never ends.

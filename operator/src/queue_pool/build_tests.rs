@@ -9,12 +9,12 @@ use resource::Retention;
 use super::*;
 use crate::pool::tests::assert_restricted;
 
-pub fn with<T>(test: impl FnOnce(&Parts<'_>) -> T) -> T {
+pub fn with_inputs<T>(test: impl FnOnce(&PoolInputs<'_>) -> T) -> T {
     let mut pool = QueuePool::new("main", QueuePoolSpec::default());
     pool.metadata.uid = Some("u".into());
     let cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
     let name = name(&pool, "mail");
-    test(&Parts {
+    test(&PoolInputs {
         pool: &pool,
         cluster: &cluster,
         name: &name,
@@ -25,7 +25,7 @@ pub fn with<T>(test: impl FnOnce(&Parts<'_>) -> T) -> T {
 
 #[test]
 fn the_first_nodes_know_each_other_and_later_ones_wait_to_be_added() {
-    with(|parts| {
+    with_inputs(|parts| {
         let first = BTreeSet::from([1, 2, 3]);
         let first = pod(parts, 2, Some(&first), true).to_string();
         let list = "1=main-queue-1.main-queue-peers.mail.svc:7101,2=main-queue-2";
@@ -47,17 +47,17 @@ fn the_first_nodes_know_each_other_and_later_ones_wait_to_be_added() {
 }
 
 #[test]
-fn a_pod_is_made_anew_for_what_people_see_and_for_nothing_else() {
-    with(|parts| {
+fn pod_hash_covers_only_user_visible_settings() {
+    with_inputs(|parts| {
         let before = hash(parts);
-        let labelled = hash(&Parts {
+        let labelled = hash(&PoolInputs {
             cluster_id: "other",
             ..*parts
         });
         assert_eq!(before, labelled);
         assert_ne!(
             before,
-            hash(&Parts {
+            hash(&PoolInputs {
                 image: "image:2",
                 ..*parts
             })
@@ -66,8 +66,8 @@ fn a_pod_is_made_anew_for_what_people_see_and_for_nothing_else() {
 }
 
 #[test]
-fn nobody_who_collects_garbage_takes_a_claim_whatever_becomes_of_its_pool() {
-    with(|parts| {
+fn claims_never_have_owner_references() {
+    with_inputs(|parts| {
         let kept = claim(parts, 1, Some(&BTreeSet::from([1, 2, 3])));
         assert!(kept["metadata"]["ownerReferences"].is_null());
         assert_eq!(
@@ -77,7 +77,7 @@ fn nobody_who_collects_garbage_takes_a_claim_whatever_becomes_of_its_pool() {
         let mut pool = parts.pool.clone();
         pool.spec.storage.when_deleted = Retention::Delete;
         let goes = claim(
-            &Parts {
+            &PoolInputs {
                 pool: &pool,
                 ..*parts
             },
@@ -91,7 +91,7 @@ fn nobody_who_collects_garbage_takes_a_claim_whatever_becomes_of_its_pool() {
 
 #[test]
 fn a_pod_knows_its_machine_and_prefers_one_without_its_peers() {
-    let pod = with(|parts| pod(parts, 4, None, true));
+    let pod = with_inputs(|parts| pod(parts, 4, None, true));
     let machine = &pod["spec"]["containers"][0]["env"][1];
     assert_eq!(machine["name"], "POSTROAD_MACHINE");
     assert_eq!(
@@ -111,7 +111,7 @@ fn the_autoscaler_may_evict_a_node_whose_shards_have_other_copies() {
         (refused, "false"),
     ] {
         let pool = &QueuePool::new("main", serde_json::from_value(spec).unwrap());
-        let pod = with(|parts| pod(&Parts { pool, ..*parts }, 4, None, true));
+        let pod = with_inputs(|parts| pod(&PoolInputs { pool, ..*parts }, 4, None, true));
         assert_eq!(
             pod["metadata"]["annotations"][names::SAFE_TO_EVICT],
             expected
@@ -121,10 +121,10 @@ fn the_autoscaler_may_evict_a_node_whose_shards_have_other_copies() {
 
 #[test]
 fn a_queue_is_reached_over_both_families() {
-    for service in with(|parts| services(parts.pool, parts.name)) {
+    for service in with_inputs(|parts| services(parts.pool, parts.name)) {
         assert_eq!(service["spec"]["ipFamilyPolicy"], "PreferDualStack");
     }
-    let pod = with(|parts| pod(parts, 4, None, true)).to_string();
+    let pod = with_inputs(|parts| pod(parts, 4, None, true)).to_string();
     let has_ipv6 = std::net::TcpListener::bind("[::]:0").is_ok();
     let wildcard = if has_ipv6 { "[::]:" } else { "0.0.0.0:" };
     assert_eq!(pod.matches(wildcard).count(), 3, "{pod}");
@@ -132,7 +132,8 @@ fn a_queue_is_reached_over_both_families() {
 
 #[test]
 fn gitops_tools_neither_track_nor_prune_a_claim() {
-    let metadata = with(|parts| claim(parts, 1, Some(&BTreeSet::from([1]))))["metadata"].take();
+    let metadata =
+        with_inputs(|parts| claim(parts, 1, Some(&BTreeSet::from([1]))))["metadata"].take();
     assert!(metadata["labels"].get(names::INSTANCE).is_none());
     let annotations = &metadata["annotations"];
     assert_eq!(

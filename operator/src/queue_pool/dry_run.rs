@@ -25,7 +25,7 @@ pub async fn dry_run(
     };
     match pods.create(&dry, &wanted).await {
         Ok(_) => Ok(()),
-        Err(kube::Error::Api(status)) if is_taken(&status, &wanted, present) => Ok(()),
+        Err(kube::Error::Api(status)) if is_harmless_error(&status, &wanted, present) => Ok(()),
         Err(kube::Error::Api(mut status)) => {
             let name = wanted.metadata.name.as_deref().unwrap_or_default();
             status.message = format!(
@@ -39,24 +39,24 @@ pub async fn dry_run(
 }
 
 /// This no says nothing against the new pod.
-fn is_taken(no: &Status, wanted: &Pod, present: Option<&Pod>) -> bool {
-    match no.code {
+fn is_harmless_error(status: &Status, wanted: &Pod, present: Option<&Pod>) -> bool {
+    match status.code {
         // Its name is taken, of course: that is found out last, after everything else was found good.
         409 => true,
         // Somebody who would be asked about the real one cannot be asked so.
-        400 => no.message.contains("does not support dry run"),
+        400 => status.message.contains("does not support dry run"),
         // A quota counts the present pod as well, which makes room for one that asks for no more.
         403 => {
-            let no_more = |present| asks_no_more(wanted, present);
-            no.message.contains("exceeded quota") && present.is_some_and(no_more)
+            let no_more = |present| requests_no_more(wanted, present);
+            status.message.contains("exceeded quota") && present.is_some_and(no_more)
         }
         _ => false,
     }
 }
 
 /// The new pod asks for no more of anything than the present one has.
-fn asks_no_more(wanted: &Pod, present: &Pod) -> bool {
-    let (wanted, present) = (asked(wanted), asked(present));
+fn requests_no_more(wanted: &Pod, present: &Pod) -> bool {
+    let (wanted, present) = (resource_amounts(wanted), resource_amounts(present));
     wanted.iter().all(|(what, text)| {
         let Some(had) = present.get(what) else {
             return false;
@@ -67,7 +67,7 @@ fn asks_no_more(wanted: &Pod, present: &Pod) -> bool {
 }
 
 /// What a pod's container asks for and may have, each by what it is and of what.
-fn asked(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
+fn resource_amounts(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut asked = BTreeMap::new();
     for resources in containers.filter_map(|one| one.resources.as_ref()) {
@@ -90,8 +90,8 @@ fn amount(text: &str) -> Option<f64> {
     match thousandths {
         Some(number) => number.ok().map(|number| number / 1000.0),
         None => text.parse().ok().or_else(|| {
-            let octets = resource::parse_quantity(text).ok()?;
-            Some(octets as f64)
+            let bytes = resource::parse_quantity(text).ok()?;
+            Some(bytes as f64)
         }),
     }
 }
@@ -110,11 +110,11 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_goes_only_when_another_like_what_is_declared_would_be_taken() {
+    fn pod_is_deleted_only_if_replacement_is_admitted() {
         let old = pod(json!({"requests": {"cpu": "1"}}));
         let taken = |code, message| {
-            let no = Status::failure(message, "").with_code(code);
-            is_taken(&no, &old, Some(&old))
+            let status = Status::failure(message, "").with_code(code);
+            is_harmless_error(&status, &old, Some(&old))
         };
         assert!(taken(409, "pods \"main-queue-1\" already exists"));
         assert!(taken(
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn in_a_full_quota_a_pod_makes_room_for_one_that_asks_for_no_more() {
         let old = pod(json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "2"}}));
-        let fits = |resources| asks_no_more(&pod(resources), &old);
+        let fits = |resources| requests_no_more(&pod(resources), &old);
         assert!(fits(
             json!({"requests": {"cpu": "1000m", "memory": "512Mi"}})
         ));
@@ -147,8 +147,8 @@ mod tests {
         assert!(!fits(
             json!({"requests": {"cpu": "1"}, "limits": {"memory": "1Gi"}})
         ));
-        let no = Status::failure("exceeded quota: mail", "").with_code(403);
+        let status = Status::failure("exceeded quota: mail", "").with_code(403);
         let more = pod(json!({"requests": {"cpu": "3"}}));
-        assert!(!is_taken(&no, &more, Some(&old)));
+        assert!(!is_harmless_error(&status, &more, Some(&old)));
     }
 }

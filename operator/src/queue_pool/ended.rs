@@ -13,24 +13,24 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
 /// The pause after the second pod in a row that ended soon; it doubles with each further one.
-const PAUSE_FIRST: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
 /// And no longer than this.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// A pod that was there for so long did not end soon.
-const SOON: SignedDuration = SignedDuration::from_mins(10);
+const SHORT_LIVED: SignedDuration = SignedDuration::from_mins(10);
 
 /// Pods that ended, by namespace and name. An operator that starts anew has forgotten them, and pauses begin anew.
 #[derive(Debug, Default)]
-pub struct Endings(Mutex<HashMap<String, Ending>>);
+pub struct Terminations(Mutex<HashMap<String, Termination>>);
 
 #[derive(Debug)]
-struct Ending {
+struct Termination {
     uid: Option<String>,
     in_a_row: u32,
     since: Timestamp,
 }
 
-impl Endings {
+impl Terminations {
     /// How long another pod waits before it takes the place of this one; `None`: it has not ended.
     pub fn pause(&self, pod: &Pod, now: Timestamp) -> Option<Duration> {
         if !has_ended(pod) {
@@ -47,14 +47,14 @@ impl Endings {
         let uid = pod.uid();
         all.insert(
             place,
-            Ending {
+            Termination {
                 uid,
                 in_a_row,
                 since,
             },
         );
         let waited = Duration::try_from(now.duration_since(since)).unwrap_or_default();
-        Some(pause_after(in_a_row).saturating_sub(waited))
+        Some(backoff_after(in_a_row).saturating_sub(waited))
     }
 }
 
@@ -69,24 +69,24 @@ pub fn has_ended(pod: &Pod) -> bool {
 
 fn ended_soon(pod: &Pod, now: Timestamp) -> bool {
     let made = pod.metadata.creation_timestamp.as_ref();
-    made.is_some_and(|made| now.duration_since(made.0) < SOON)
+    made.is_some_and(|made| now.duration_since(made.0) < SHORT_LIVED)
 }
 
-fn pause_after(in_a_row: u32) -> Duration {
+fn backoff_after(in_a_row: u32) -> Duration {
     match in_a_row {
         0 | 1 => Duration::ZERO,
-        more => PAUSE_FIRST
+        more => INITIAL_BACKOFF
             .saturating_mul(1 << (more - 2).min(8))
-            .min(PAUSE_MAX),
+            .min(MAX_BACKOFF),
     }
 }
 
 /// Why a pod ended, for people.
-pub fn why(pod: &Pod) -> String {
+pub fn termination_reason(pod: &Pod) -> String {
     let status = pod.status.as_ref();
-    let said = |text: Option<&String>| text.cloned().filter(|text| !text.is_empty());
-    let reason = said(status.and_then(|status| status.reason.as_ref()));
-    let message = said(status.and_then(|status| status.message.as_ref()));
+    let non_empty = |text: Option<&String>| text.cloned().filter(|text| !text.is_empty());
+    let reason = non_empty(status.and_then(|status| status.reason.as_ref()));
+    let message = non_empty(status.and_then(|status| status.message.as_ref()));
     let words: Vec<String> = reason.into_iter().chain(message).collect();
     match words.is_empty() {
         true => "no reason is given".into(),
@@ -113,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn the_first_is_replaced_at_once_and_those_that_end_soon_after_pauses_that_grow() {
-        let endings = Endings::default();
+    fn short_lived_pods_are_replaced_with_growing_backoff() {
+        let endings = Terminations::default();
         let (soon, late) = (at("2026-01-01T00:00:09Z"), at("2026-01-01T01:00:00Z"));
         let failed = |uid: &str| pod(uid, json!({"phase": "Failed"}));
         let seconds = |uid: &str, now| {
@@ -138,10 +138,10 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_why_a_pod_ended() {
+    fn termination_reason_includes_the_message() {
         let evicted = json!({"phase": "Failed", "reason": "Evicted", "message": "The node was low on resource: memory."});
         assert_eq!(
-            why(&pod("1", evicted)),
+            termination_reason(&pod("1", evicted)),
             "Evicted: The node was low on resource: memory."
         );
     }

@@ -11,36 +11,36 @@ use proto::client::{AdminClient, CallError};
 use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary};
 
 /// Between two looks through the queue.
-const PAUSE: Duration = Duration::from_secs(300);
+const SCAN_INTERVAL: Duration = Duration::from_secs(300);
 /// An attempt that is due within this is looked at now, ms: two pauses, for a look may fail.
-const AHEAD_MS: u64 = 600_000;
+const LOOKAHEAD_MS: u64 = 600_000;
 /// An attempt that fails so shortly before the mail expires is its last one, ms: the longest first wait of a RelayCluster, and the time
 /// that an attempt may take. Of mail that lives shorter than twice this it is half its life.
-const LAST_MS: u64 = 70 * 60_000;
+const LAST_ATTEMPT_MS: u64 = 70 * 60_000;
 /// What `postroad queue list` says of them.
-const WHY: &str = "it would have expired undelivered while its QueuePool is being deleted";
+const HOLD_REASON: &str = "it would have expired undelivered while its QueuePool is being deleted";
 
 /// When queues were looked through last, by the place of their pools.
 #[derive(Debug, Default)]
-pub struct Holds(Mutex<HashMap<String, Instant>>);
+pub struct ExpiryScans(Mutex<HashMap<String, Instant>>);
 
-impl Holds {
+impl ExpiryScans {
     /// Holds what is about to be tried for the last time, if it is time to look. `now_ms`: the queue's own.
     ///
     /// # Errors
     /// The queue does not answer.
-    pub async fn look(
+    pub async fn scan_if_due(
         &self,
-        place: &str,
+        pool_key: &str,
         admin: &AdminClient,
         now_ms: u64,
     ) -> Result<(), CallError> {
-        let last = self.all().get(place).copied();
-        if last.is_some_and(|last| last.elapsed() < PAUSE) {
+        let last = self.all().get(pool_key).copied();
+        if last.is_some_and(|last| last.elapsed() < SCAN_INTERVAL) {
             return Ok(());
         }
         hold(admin, now_ms).await?;
-        self.all().insert(place.to_owned(), Instant::now());
+        self.all().insert(pool_key.to_owned(), Instant::now());
         Ok(())
     }
 
@@ -51,12 +51,12 @@ impl Holds {
 
 async fn hold(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
     let filter = ItemFilter {
-        expires_until_ms: now_ms + AHEAD_MS + LAST_MS,
+        expires_until_ms: now_ms + LOOKAHEAD_MS + LAST_ATTEMPT_MS,
         ..ItemFilter::default()
     };
     let mut items: Vec<ItemRef> = Vec::new();
     let each = |item: ItemSummary| {
-        if is_last(&item, now_ms) {
+        if is_last_attempt(&item, now_ms) {
             items.extend(item.item);
         }
         ControlFlow::Continue(())
@@ -66,7 +66,7 @@ async fn hold(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
         return Ok(());
     }
     let (count, action) = (items.len(), AdminAction::Hold);
-    let held = admin.act(action, items, "operator", WHY).await?;
+    let held = admin.act(action, items, "operator", HOLD_REASON).await?;
     tracing::warn!(
         count,
         held = held.done,
@@ -76,10 +76,12 @@ async fn hold(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
 }
 
 /// The next attempt is near, and the mail expires if it fails.
-fn is_last(item: &ItemSummary, now_ms: u64) -> bool {
+fn is_last_attempt(item: &ItemSummary, now_ms: u64) -> bool {
     let life = item.expires_ms.saturating_sub(item.arrived_ms);
-    let last = item.expires_ms.saturating_sub(LAST_MS.min(life / 2));
-    item.state == "Waiting" && item.due_ms > last && item.due_ms <= now_ms + AHEAD_MS
+    let last = item
+        .expires_ms
+        .saturating_sub(LAST_ATTEMPT_MS.min(life / 2));
+    item.state == "Waiting" && item.due_ms > last && item.due_ms <= now_ms + LOOKAHEAD_MS
 }
 
 #[cfg(test)]
@@ -87,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mail_is_held_before_the_attempt_after_which_it_would_be_returned() {
+    fn mail_is_held_before_its_last_attempt() {
         const DAY: u64 = 24 * 60 * 60_000;
         let item = |state: &str, due_ms| ItemSummary {
             state: state.into(),
@@ -95,16 +97,25 @@ mod tests {
             expires_ms: 5 * DAY,
             ..ItemSummary::default()
         };
-        let last = 5 * DAY - LAST_MS;
-        assert!(!is_last(&item("Waiting", last), last), "it is tried again");
-        assert!(is_last(&item("Waiting", last + 1), last));
-        assert!(is_last(&item("Waiting", 5 * DAY), 5 * DAY - AHEAD_MS));
-        assert!(!is_last(&item("Waiting", 5 * DAY), last), "not yet");
-        assert!(!is_last(&item("Held", last + 1), last));
+        let last = 5 * DAY - LAST_ATTEMPT_MS;
+        assert!(
+            !is_last_attempt(&item("Waiting", last), last),
+            "it is tried again"
+        );
+        assert!(is_last_attempt(&item("Waiting", last + 1), last));
+        assert!(is_last_attempt(
+            &item("Waiting", 5 * DAY),
+            5 * DAY - LOOKAHEAD_MS
+        ));
+        assert!(!is_last_attempt(&item("Waiting", 5 * DAY), last), "not yet");
+        assert!(!is_last_attempt(&item("Held", last + 1), last));
         let brief = ItemSummary {
             expires_ms: 60 * 60_000,
             ..item("Waiting", 20 * 60_000)
         };
-        assert!(!is_last(&brief, brief.due_ms), "it has half its life");
+        assert!(
+            !is_last_attempt(&brief, brief.due_ms),
+            "it has half its life"
+        );
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::ask::{Answer, Stage};
-use super::build::{self, Parts};
-use super::observe::Seen;
+use super::ask::{MemberStage, QueueReport};
+use super::build::{self, PoolInputs};
+use super::observe::PoolSnapshot;
 use super::plan::Step;
 use crate::conditions::{Conditions, Reason, is_true};
 use crate::names;
@@ -16,8 +16,8 @@ use crate::pool::startup::{self, Obstacle, START_DEADLINE};
 /// Sets `Ready` and `Degraded`, and explains pods that cannot start. `QuorumHealthy`, `Progressing`
 /// and `ScaleBlocked` must be set already.
 pub fn readiness(
-    parts: &Parts<'_>,
-    seen: &Seen,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
     step: &Step,
     window_closed: Option<String>,
     conditions: &mut Conditions<'_>,
@@ -25,7 +25,7 @@ pub fn readiness(
     let spec = &parts.pool.spec;
     let before = parts.pool.status.clone().unwrap_or_default();
     let queue = seen.observed.queue.clone().unwrap_or_default();
-    let pod = |node: &u64| seen.observed.pods.get(node).filter(|pod| !pod.leaving);
+    let pod = |node: &u64| seen.observed.pods.get(node).filter(|pod| !pod.terminating);
     let pods: Vec<_> = match queue.members.is_empty() {
         true => seen.observed.pods.keys().filter_map(pod).collect(),
         false => queue.members.keys().filter_map(pod).collect(),
@@ -83,7 +83,7 @@ pub fn readiness(
     }
     let obstacles = seen.pods.iter().filter_map(|(node, found)| {
         let outdated = pod(node).is_none_or(|pod| pod.hash != hash);
-        Some(Obstacle::of(found, seen.claims.get(node), now)?.outdated_if(outdated))
+        Some(Obstacle::diagnose(found, seen.claims.get(node), now)?.outdated_if(outdated))
     });
     let stalled = startup::report(obstacles.collect(), conditions);
     if let Some((reason, text)) = stalled.filter(|_| !conditions.is("ScaleBlocked")) {
@@ -92,7 +92,11 @@ pub fn readiness(
 }
 
 /// Sets `Degraded` while the claim of a member is being deleted. Call it after the summary.
-pub fn report_deleted_claims(parts: &Parts<'_>, seen: &Seen, conditions: &mut Conditions<'_>) {
+pub fn report_deleted_claims(
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+    conditions: &mut Conditions<'_>,
+) {
     let claims: Vec<String> = seen
         .losing_their_claims()
         .into_iter()
@@ -111,11 +115,11 @@ pub fn report_deleted_claims(parts: &Parts<'_>, seen: &Seen, conditions: &mut Co
 }
 
 /// Whether the pod of a node is being replaced, in time and without a crash.
-fn is_restarting(seen: &Seen, step: &Step, node: u64, now: Timestamp) -> bool {
+fn is_restarting(seen: &PoolSnapshot, step: &Step, node: u64, now: Timestamp) -> bool {
     match seen.observed.pods.get(&node) {
         None => *step == Step::CreatePod { node },
-        Some(pod) if pod.leaving => !pod.overdue,
-        Some(pod) if pod.ended_ms.is_some() => false,
+        Some(pod) if pod.terminating => !pod.overdue,
+        Some(pod) if pod.replace_in_ms.is_some() => false,
         Some(_) => seen.pods.get(&node).is_some_and(|pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
             created.is_some_and(|time| now.duration_since(time.0) <= START_DEADLINE)
@@ -147,7 +151,7 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 }
 
 /// Sets `CopiesSpread`, unless the voters of a group or the machine of a voter are unknown.
-pub fn spread(answer: &Answer, conditions: &mut Conditions<'_>) {
+pub fn report_spread(answer: &QueueReport, conditions: &mut Conditions<'_>) {
     let machine = |id: &u64| {
         answer
             .nodes
@@ -167,7 +171,7 @@ pub fn spread(answer: &Answer, conditions: &mut Conditions<'_>) {
     let hosts = answer
         .nodes
         .values()
-        .filter(|node| node.stage != Stage::Leaving && !node.machine.is_empty());
+        .filter(|node| node.stage != MemberStage::Leaving && !node.machine.is_empty());
     let machines: BTreeSet<&String> = hosts.map(|node| &node.machine).collect();
     let (machines, copies) = (machines.len(), overview.replication_factor as usize);
     let (reason, text) = if shared == 0 {

@@ -9,7 +9,7 @@ use super::*;
 use crate::conditions::find;
 use crate::pool::startup::tests::{UNBOUND, pending};
 use crate::queue_pool::ask::{Node, Overview};
-use crate::queue_pool::build::tests::with;
+use crate::queue_pool::build::tests::with_inputs;
 use crate::queue_pool::plan::{Member, Observed, Pod, Queue};
 
 fn reason(conditions: Conditions<'_>, type_: &str) -> String {
@@ -25,12 +25,12 @@ fn ready_after(closed: bool, change: fn(&mut Pod, &mut Queue)) -> String {
 /// The same at the given second, with the first pod as the API server has it.
 fn ready_with(closed: bool, first: Value, second: i64, change: fn(&mut Pod, &mut Queue)) -> String {
     let pod = Pod {
-        hash: with(build::hash),
-        runs: true,
+        hash: with_inputs(build::hash),
+        running: true,
         ready: true,
-        leaving: false,
+        terminating: false,
         overdue: false,
-        ended_ms: None,
+        replace_in_ms: None,
     };
     let mut pods: BTreeMap<u64, Pod> = (1..=3).map(|node| (node, pod.clone())).collect();
     let mut queue = Queue {
@@ -40,7 +40,7 @@ fn ready_with(closed: bool, first: Value, second: i64, change: fn(&mut Pod, &mut
         ..Queue::default()
     };
     change(pods.get_mut(&1).unwrap(), &mut queue);
-    let seen = Seen {
+    let seen = PoolSnapshot {
         observed: Observed {
             pods,
             queue: Some(queue),
@@ -54,12 +54,12 @@ fn ready_with(closed: bool, first: Value, second: i64, change: fn(&mut Pod, &mut
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(second).unwrap());
     conditions.set("QuorumHealthy", true, Reason::EveryGroupHasALeader, "");
     let closed = closed.then(String::new);
-    with(|parts| readiness(parts, &seen, &Step::Done, closed, &mut conditions));
+    with_inputs(|parts| readiness(parts, &seen, &Step::Done, closed, &mut conditions));
     reason(conditions, "Ready")
 }
 
 #[test]
-fn a_restart_is_told_apart_from_a_crash_and_from_a_pod_that_cannot_start() {
+fn restart_crash_and_failed_start_are_distinguished() {
     for (state, restarts, second, expected) in [
         ("waiting", 0, 600, "Working"),
         ("waiting", 1, 20, "PodsNotReady"),
@@ -93,9 +93,13 @@ fn a_pool_is_ready_only_when_every_node_runs_what_is_declared() {
         ready_after(true, |pod, _| pod.hash.clear()),
         "OutsideMaintenanceWindow"
     );
-    assert_eq!(ready_after(false, |pod, _| pod.leaving = true), "Working");
     assert_eq!(
-        ready_after(false, |pod, _| (pod.leaving, pod.overdue) = (true, true)),
+        ready_after(false, |pod, _| pod.terminating = true),
+        "Working"
+    );
+    assert_eq!(
+        ready_after(false, |pod, _| (pod.terminating, pod.overdue) =
+            (true, true)),
         "PodsNotReady"
     );
     assert_eq!(
@@ -120,32 +124,32 @@ fn too_few_machines_are_told_apart_from_copies_that_have_yet_to_move() {
             machine: machine.into(),
             ..Node::default()
         });
-        let answer = Answer {
+        let answer = QueueReport {
             nodes: (1..).zip(nodes).collect(),
             voters: vec![vec![1, 2, 3]],
             overview: Some(Overview {
                 replication_factor: 3,
                 ..Overview::default()
             }),
-            ..Answer::default()
+            ..QueueReport::default()
         };
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        spread(&answer, &mut conditions);
+        report_spread(&answer, &mut conditions);
         assert_eq!(reason(conditions, "CopiesSpread"), expected);
     }
 }
 
 /// A queue that does not answer, whose node 1 has this pod and claim.
-fn only_node(pod: Value, claim: Value) -> Seen {
+fn only_node(pod: Value, claim: Value) -> PoolSnapshot {
     let planned = Pod {
-        hash: with(build::hash),
-        runs: false,
+        hash: with_inputs(build::hash),
+        running: false,
         ready: false,
-        leaving: false,
+        terminating: false,
         overdue: false,
-        ended_ms: None,
+        replace_in_ms: None,
     };
-    Seen {
+    PoolSnapshot {
         observed: Observed {
             pods: BTreeMap::from([(1, planned)]),
             ..Observed::default()
@@ -159,9 +163,9 @@ fn only_node(pod: Value, claim: Value) -> Seen {
 
 #[test]
 fn a_pool_is_degraded_while_the_claim_of_a_member_is_being_deleted() {
-    let degraded = |seen: &Seen| {
+    let degraded = |seen: &PoolSnapshot| {
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        with(|parts| report_deleted_claims(parts, seen, &mut conditions));
+        with_inputs(|parts| report_deleted_claims(parts, seen, &mut conditions));
         conditions.finish(&[]).pop()
     };
     assert_eq!(degraded(&only_node(json!({}), json!({}))), None);
@@ -186,7 +190,7 @@ fn a_queue_without_a_default_storage_class_is_stalled_and_names_the_remedy() {
     );
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(300).unwrap());
     let step = Step::Wait("the queue does not answer yet".into());
-    with(|parts| readiness(parts, &seen, &step, None, &mut conditions));
+    with_inputs(|parts| readiness(parts, &seen, &step, None, &mut conditions));
     conditions.summarize();
     assert!(conditions.is("Stalled") && conditions.is("ScaleBlocked"));
     assert!(conditions.is_not("Progressing") && conditions.is_not("Reconciling"));

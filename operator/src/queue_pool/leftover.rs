@@ -31,15 +31,15 @@ use crate::pool::renew_leaf;
 use crate::{lookup, pki};
 
 /// Between two looks at what is left.
-const PAUSE: Duration = Duration::from_secs(10);
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// What nodes know each other by is left for so long before it goes: whoever applies a relay again, or brings it back from a backup,
 /// does not do all of it in one moment.
-const SETTLED: Duration = Duration::from_secs(30);
+const TRUST_GRACE: Duration = Duration::from_secs(30);
 /// The nodes of a deleted DeliveryPool go on for so long beside another one: if that and the queue are deleted too, all of them are
 /// needed, each for its classes.
-const BESIDE: Duration = Duration::from_secs(300);
-/// Characters of the name of a pool of [`beside`]: pods and labels have it.
-const BESIDE_NAME_MAX: usize = 40;
+const OVERLAP: Duration = Duration::from_secs(300);
+/// Characters of the name of a pool of [`extra_pool`]: pods and labels have it.
+const EXTRA_POOL_NAME_MAX: usize = 40;
 
 /// Since when the operator knows of what is left, by namespace and name.
 #[derive(Debug, Default)]
@@ -47,22 +47,26 @@ pub struct Leftovers(Mutex<HashMap<String, Instant>>);
 
 impl Leftovers {
     /// How long ago it was seen first, and whether that is now.
-    fn age(&self, place: &str) -> (Duration, bool) {
+    fn age(&self, key: &str) -> (Duration, bool) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = !all.contains_key(place);
-        let since = all.entry(place.to_owned()).or_insert_with(Instant::now);
+        let is_new = !all.contains_key(key);
+        let since = all.entry(key.to_owned()).or_insert_with(Instant::now);
         (since.elapsed(), is_new)
     }
 
     /// It is no leftover, or no more.
-    fn forget(&self, place: &str) {
+    fn forget(&self, key: &str) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.remove(place);
+        all.remove(key);
     }
 }
 
 /// A queue of this cluster takes its volumes with it, so that its mail must be delivered before.
-pub async fn needs_all(context: &Context, namespace: &str, cluster: &str) -> Result<bool, Error> {
+pub async fn must_drain_queue(
+    context: &Context,
+    namespace: &str,
+    cluster: &str,
+) -> Result<bool, Error> {
     let pools = queues(context, namespace, cluster).await?;
     Ok(pools.iter().any(would_lose_mail))
 }
@@ -85,9 +89,12 @@ pub async fn queues(
 }
 
 /// Of the queues of a cluster, as [`queues`] gives them: the one that the nodes of a pool have, and those for which a delivery pool has
-/// other nodes [`beside`] them. Nobody accepts mail into one that is on its way out. Delivery nodes stay with one that would take mail
+/// other nodes [`extra_pool`] them. Nobody accepts mail into one that is on its way out. Delivery nodes stay with one that would take mail
 /// with it, or that mail would never be delivered, and the next queue has its own meanwhile.
-pub fn share(component: Component, queues: Vec<QueuePool>) -> (Option<QueuePool>, Vec<QueuePool>) {
+pub fn assign_queues(
+    component: Component,
+    queues: Vec<QueuePool>,
+) -> (Option<QueuePool>, Vec<QueuePool>) {
     let goes = |queue: &QueuePool| queue.metadata.deletion_timestamp.is_some();
     let stays = |queue: &QueuePool| {
         component == Component::Delivery && goes(queue) && would_lose_mail(queue)
@@ -100,24 +107,24 @@ pub fn share(component: Component, queues: Vec<QueuePool>) -> (Option<QueuePool>
 
 /// Delivery nodes that a pool has for another queue than its own. Nobody owns them, and they are taken away like those of a deleted pool
 /// when the pool's own nodes have that queue.
-pub fn beside(name: &PoolName, queue: &str) -> PoolName {
+pub fn extra_pool(name: &PoolName, queue: &str) -> PoolName {
     PoolName {
-        pool: pool_beside(&name.pool, queue),
+        pool: extra_pool_name(&name.pool, queue),
         ..name.clone()
     }
 }
 
 /// What the pool of such nodes is called.
-pub fn pool_beside(pool: &str, queue: &str) -> String {
+pub fn extra_pool_name(pool: &str, queue: &str) -> String {
     let name = format!("{pool}-to-{queue}");
-    match name.len() <= BESIDE_NAME_MAX {
+    match name.len() <= EXTRA_POOL_NAME_MAX {
         true => name,
         false => format!("to-{}", names::digest(&name)),
     }
 }
 
-/// A cluster as [`remembered`] reads it.
-pub fn declared(cluster: &RelayCluster) -> Result<String, Error> {
+/// A cluster as [`last_declared_cluster`] reads it.
+pub fn serialize_cluster(cluster: &RelayCluster) -> Result<String, Error> {
     let status = cluster.status.as_ref();
     let last = RelayCluster {
         metadata: ObjectMeta {
@@ -139,7 +146,10 @@ pub fn declared(cluster: &RelayCluster) -> Result<String, Error> {
 }
 
 /// A cluster that was deleted, as it was declared last.
-pub async fn remembered(context: &Context, name: &PoolName) -> Result<Option<RelayCluster>, Error> {
+pub async fn last_declared_cluster(
+    context: &Context,
+    name: &PoolName,
+) -> Result<Option<RelayCluster>, Error> {
     let bundles: Api<ConfigMap> = Api::namespaced(context.client.clone(), &name.namespace);
     let bundle = lookup::get(&bundles, &names::ca_bundle(&name.cluster)).await?;
     let Some(text) =
@@ -152,11 +162,11 @@ pub async fn remembered(context: &Context, name: &PoolName) -> Result<Option<Rel
 
 /// What is known of the delivery nodes that a queue has.
 #[derive(Clone, Copy, Debug)]
-struct Sight {
+struct OrphanFacts {
     /// The queue's volumes go with it.
     loses_mail: bool,
     /// It is on its way out.
-    held: bool,
+    queue_deleting: bool,
     /// Another DeliveryPool is there.
     others: bool,
     /// They have had no DeliveryPool for so long.
@@ -164,32 +174,32 @@ struct Sight {
 }
 
 /// Nodes without a DeliveryPool go on.
-fn stay(sight: Sight) -> bool {
-    sight.loses_mail && (sight.held || !sight.others || sight.age < BESIDE)
+fn should_keep_nodes(facts: OrphanFacts) -> bool {
+    facts.loses_mail && (facts.queue_deleting || !facts.others || facts.age < OVERLAP)
 }
 
 /// Looks after what is left until `stop`. `files`: where ConfigMaps are looked for.
 pub async fn run(files: Api<ConfigMap>, context: Arc<Context>, stop: CancellationToken) {
-    let mut said = String::new();
+    let mut last_error = String::new();
     while stop
-        .run_until_cancelled(tokio::time::sleep(PAUSE))
+        .run_until_cancelled(tokio::time::sleep(SCAN_INTERVAL))
         .await
         .is_some()
     {
-        let text = match look(&files, &context).await {
+        let text = match scan(&files, &context).await {
             Ok(()) => String::new(),
             Err(error) => error.to_string(),
         };
-        if !text.is_empty() && text != said {
+        if !text.is_empty() && text != last_error {
             tracing::warn!(error = text, "cannot look after what deleted pools left");
         }
-        said = text;
+        last_error = text;
     }
 }
 
 /// Each pool has a ConfigMap, and so has each cluster; of those that nobody owns somebody may have been deleted. What cannot be done in
 /// one place holds up no other; the last such error is given.
-async fn look(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
+async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
     let ours = format!("app.kubernetes.io/managed-by={}", names::MANAGED_BY);
     let ours = ListParams::default().labels(&ours).match_any();
     let mut outcome = Ok(());
@@ -208,8 +218,10 @@ async fn look(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
             component: Component::Delivery,
         };
         let looked = match file.annotations().contains_key(names::LAST_DECLARED) {
-            true => look_after_trust(context, &name).await,
-            false if file.name_any() == name.object() => look_after_nodes(context, &name).await,
+            true => reconcile_orphaned_trust(context, &name).await,
+            false if file.name_any() == name.object() => {
+                reconcile_orphaned_nodes(context, &name).await
+            }
             false => continue,
         };
         outcome = looked.and(outcome);
@@ -218,22 +230,22 @@ async fn look(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
 }
 
 /// Delivery nodes that nobody owns: those whose DeliveryPool was deleted go on or go, and their certificates are renewed meanwhile.
-async fn look_after_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
-    let place = format!("{}/{}", name.namespace, name.object());
+async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
+    let key = format!("{}/{}", name.namespace, name.object());
     let pools: Api<DeliveryPool> = Api::namespaced(context.client.clone(), &name.namespace);
     let mut pools = pools.list(&ListParams::default()).await?.items;
     pools.retain(|pool| pool.metadata.deletion_timestamp.is_none());
     let names: BTreeSet<String> = pools.iter().map(ResourceExt::name_any).collect();
     let is_declared = names.contains(&name.pool);
     if is_declared {
-        context.cache::<Leftovers>().forget(&place);
+        context.cache::<Leftovers>().forget(&key);
     } else {
         let queues = queues(context, &name.namespace, &name.cluster).await?;
         let queue = queues.iter().find(|queue| would_lose_mail(queue));
-        let (age, is_new) = context.cache::<Leftovers>().age(&place);
-        let sight = Sight {
+        let (age, is_new) = context.cache::<Leftovers>().age(&key);
+        let facts = OrphanFacts {
             loses_mail: queue.is_some(),
-            held: queues
+            queue_deleting: queues
                 .iter()
                 .any(|queue| would_lose_mail(queue) && queue.metadata.deletion_timestamp.is_some()),
             others: pools
@@ -241,21 +253,21 @@ async fn look_after_nodes(context: &Context, name: &PoolName) -> Result<(), Erro
                 .any(|pool| pool.spec.cluster_ref.name == name.cluster),
             age,
         };
-        if !stay(sight) {
-            take_away(context, name).await?;
-            context.cache::<Leftovers>().forget(&place);
+        if !should_keep_nodes(facts) {
+            delete_delivery_nodes(context, name).await?;
+            context.cache::<Leftovers>().forget(&key);
             return Ok(());
         }
         let is_beside = pools.iter().any(|pool| {
             let mut queues = queues.iter().map(ResourceExt::name_any);
-            queues.any(|queue| pool_beside(&pool.name_any(), &queue) == name.pool)
+            queues.any(|queue| extra_pool_name(&pool.name_any(), &queue) == name.pool)
         });
         if let Some(queue) = queue.filter(|_| is_new && !is_beside) {
             let text = format!(
                 "the DeliveryPool {} was deleted, and its nodes go on: the volumes of this queue would go with mail in them",
                 name.pool
             );
-            context.tell(queue, "DeliveryGoesOn", text).await;
+            context.info(queue, "DeliveryGoesOn", text).await;
         }
     }
     // While their cluster is there, a declared pool is the business of its own controller.
@@ -263,7 +275,7 @@ async fn look_after_nodes(context: &Context, name: &PoolName) -> Result<(), Erro
     let cluster = match clusters.get_opt(&name.cluster).await? {
         Some(_) if is_declared => return Ok(()),
         Some(cluster) => Some(cluster),
-        None => remembered(context, name).await?,
+        None => last_declared_cluster(context, name).await?,
     };
     let ca = pki::find_ca(&context.client, &name.namespace, &name.cluster).await?;
     if let Some((ca, cluster)) = ca.zip(cluster) {
@@ -273,18 +285,20 @@ async fn look_after_nodes(context: &Context, name: &PoolName) -> Result<(), Erro
 }
 
 /// What the nodes of a deleted cluster know each other by goes when no queue needs it any more.
-async fn look_after_trust(context: &Context, name: &PoolName) -> Result<(), Error> {
+async fn reconcile_orphaned_trust(context: &Context, name: &PoolName) -> Result<(), Error> {
     let (client, namespace, cluster) = (&context.client, &name.namespace, &name.cluster);
-    let place = format!("{namespace}/{}", names::ca_bundle(cluster));
+    let key = format!("{namespace}/{}", names::ca_bundle(cluster));
     let clusters: Api<RelayCluster> = Api::namespaced(client.clone(), namespace);
-    if clusters.get_opt(cluster).await?.is_some() || needs_all(context, namespace, cluster).await? {
-        context.cache::<Leftovers>().forget(&place);
+    if clusters.get_opt(cluster).await?.is_some()
+        || must_drain_queue(context, namespace, cluster).await?
+    {
+        context.cache::<Leftovers>().forget(&key);
         return Ok(());
     }
-    if context.cache::<Leftovers>().age(&place).0 < SETTLED {
+    if context.cache::<Leftovers>().age(&key).0 < TRUST_GRACE {
         return Ok(());
     }
-    let last = remembered(context, name).await?;
+    let last = last_declared_cluster(context, name).await?;
     if last.is_some_and(|last| last.spec.deletion_policy == Retention::Delete) {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
         delete_own(&secrets, &names::ca_secret(cluster)).await?;
@@ -292,7 +306,7 @@ async fn look_after_trust(context: &Context, name: &PoolName) -> Result<(), Erro
     }
     let bundles: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     delete_own(&bundles, &names::ca_bundle(cluster)).await?;
-    context.cache::<Leftovers>().forget(&place);
+    context.cache::<Leftovers>().forget(&key);
     Ok(())
 }
 
@@ -302,7 +316,7 @@ pub async fn delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, E
         component: Component::Delivery,
         ..name.clone()
     };
-    let selected = ListParams::default().labels(&of.of_cluster());
+    let selected = ListParams::default().labels(&of.cluster_selector());
     let deployments: Api<Deployment> = Api::namespaced(context.client.clone(), &name.namespace);
     let found = deployments.list(&selected).await?.items;
     let queue = names::queue_service(&name.pool, &name.namespace);
@@ -313,7 +327,7 @@ pub async fn delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, E
 }
 
 /// Takes away the delivery nodes of a pool and all that was made for them; last the ConfigMap by which they are found.
-async fn take_away(context: &Context, name: &PoolName) -> Result<(), Error> {
+async fn delete_delivery_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
     let (client, namespace) = (&context.client, &name.namespace);
     let object = name.object();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), namespace);
@@ -340,36 +354,36 @@ mod tests {
 
     /// `helm uninstall` deletes the DeliveryPool first and the QueuePool a moment later; nothing delivered then, and the mail expired.
     #[test]
-    fn delivery_nodes_outlive_their_pool_as_long_as_a_queue_would_take_mail_with_it() {
-        let sight = Sight {
+    fn delivery_nodes_outlive_pool_while_mail_could_be_lost() {
+        let facts = OrphanFacts {
             loses_mail: true,
-            held: false,
+            queue_deleting: false,
             others: false,
-            age: BESIDE * 10,
+            age: OVERLAP * 10,
         };
-        assert!(stay(sight), "the queue may be deleted next");
-        assert!(stay(Sight {
-            held: true,
+        assert!(should_keep_nodes(facts), "the queue may be deleted next");
+        assert!(should_keep_nodes(OrphanFacts {
+            queue_deleting: true,
             others: true,
-            ..sight
+            ..facts
         }));
-        let replaced = Sight {
+        let replaced = OrphanFacts {
             others: true,
-            ..sight
+            ..facts
         };
-        assert!(!stay(replaced), "another pool delivers");
+        assert!(!should_keep_nodes(replaced), "another pool delivers");
         assert!(
-            stay(Sight {
-                age: BESIDE / 2,
+            should_keep_nodes(OrphanFacts {
+                age: OVERLAP / 2,
                 ..replaced
             }),
             "which may go next"
         );
         assert!(
-            !stay(Sight {
+            !should_keep_nodes(OrphanFacts {
                 loses_mail: false,
-                held: true,
-                ..sight
+                queue_deleting: true,
+                ..facts
             }),
             "the volumes stay"
         );
@@ -377,7 +391,7 @@ mod tests {
 
     /// All delivery nodes went to the next queue, nobody delivered what was left in the first, and it never went.
     #[test]
-    fn delivery_nodes_stay_with_a_queue_that_is_on_its_way_out_until_it_is_empty() {
+    fn delivery_nodes_drain_a_queue_being_deleted() {
         let queue = |name: &str, when: &str, goes: bool| {
             let spec = json!({"clusterRef": {"name": "a"}, "storage": {"whenDeleted": when}});
             let mut pool = QueuePool::new(name, serde_json::from_value(spec).expect("good"));
@@ -387,7 +401,7 @@ mod tests {
         };
         let shared = |component, queues: &[&QueuePool]| {
             let queues = queues.iter().map(|queue| (*queue).clone()).collect();
-            let (own, others) = share(component, queues);
+            let (own, others) = assign_queues(component, queues);
             let own = own.map(|queue| queue.name_any()).unwrap_or_default();
             let others = others.iter().map(ResourceExt::name_any);
             (own, others.collect::<Vec<_>>().join(" "))
@@ -411,13 +425,13 @@ mod tests {
             pool: "out".into(),
             component: delivery,
         };
-        assert_eq!(beside(&own, "b").object(), "out-to-b-delivery");
+        assert_eq!(extra_pool(&own, "b").object(), "out-to-b-delivery");
         // Labels have at most 63 characters.
-        assert!(beside(&own, &"b".repeat(60)).pool.len() < 63);
+        assert!(extra_pool(&own, &"b".repeat(60)).pool.len() < 63);
     }
 
     #[test]
-    fn a_cluster_is_remembered_as_it_was_declared_and_with_the_image_that_it_ran() {
+    fn last_declared_cluster_keeps_spec_and_image() {
         let mut cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
         cluster.spec.internal_tls.leaf_days = 9;
         cluster.metadata.uid = Some("1".into());
@@ -426,7 +440,7 @@ mod tests {
             edge: Some("1/2".into()),
             ..RelayClusterStatus::default()
         });
-        let text = declared(&cluster).expect("it is written");
+        let text = serialize_cluster(&cluster).expect("it is written");
         let last: RelayCluster = serde_json::from_str(&text).expect("it is read");
         assert_eq!((&last.spec, last.metadata.uid), (&cluster.spec, None));
         let status = last.status.expect("it has one");

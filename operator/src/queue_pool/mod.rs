@@ -24,7 +24,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams};
 use kube::runtime::controller::Action;
 use proto::client::AdminClient;
-use proto::pki::Pair;
+use proto::pki::CertificateAndKey;
 use resource::{Condition, QueuePool, RelayCluster};
 
 use crate::conditions::Reason;
@@ -34,9 +34,9 @@ use crate::error::Error;
 use crate::names::{self, PoolName};
 use crate::pool::maintenance::Schedule;
 use crate::pool::refusal::Refusal;
-use crate::pool::{image_of, of_cluster};
+use crate::pool::{image_of, list_in_cluster};
 use crate::ssa::{self, Controller};
-use crate::{lookup, network, pki, place};
+use crate::{lookup, namespace_and_name, network, pki};
 
 mod act;
 mod ask;
@@ -52,41 +52,41 @@ mod plan;
 mod state;
 mod status;
 
-use ended::Endings;
+use ended::Terminations;
 pub use observe::is_ready;
 
-use build::Parts;
-use finalizer::Held;
-use observe::Seen;
+use build::PoolInputs;
+use finalizer::DeletionState;
+use observe::PoolSnapshot;
 use plan::{Desired, Step};
 
 /// While something is under way the queue is asked this often; it has no watch of its own.
-const UNDER_WAY: Duration = Duration::from_secs(1);
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// A pool that is on its way out is asked this often whether it is empty.
-const HELD: Duration = Duration::from_secs(5);
+const DRAIN_INTERVAL: Duration = Duration::from_secs(5);
 /// When all is as declared.
-const AT_REST: Duration = Duration::from_secs(15);
+const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Brings one queue pool nearer to what is declared, by one step.
 pub async fn reconcile(pool: Arc<QueuePool>, context: Arc<Context>) -> Result<Action, Error> {
     let mut held = None;
-    let outcome = look(&pool, &context, &mut held).await;
+    let outcome = reconcile_once(&pool, &context, &mut held).await;
     let Err(error) = &outcome else {
         return outcome;
     };
     // What the API server refuses before the queue could be asked.
-    let refusal = Refusal::of(error);
+    let refusal = Refusal::from_error(error);
     if let Some(refusal) = &refusal {
         refusal.warn(&context, &*pool, before(&pool)).await;
     }
     // All was told before something was refused in the end.
-    let told = matches!(error, Error::Refused(_));
-    if refusal.is_some() || held.is_some() && !told {
-        let (namespace, _) = place(&*pool)?;
+    let status_written = matches!(error, Error::Refused(_));
+    if refusal.is_some() || held.is_some() && !status_written {
+        let (namespace, _) = namespace_and_name(&*pool)?;
         let name = build::name(&pool, namespace);
         let refused = refusal.map(|refusal| (refusal.reason, refusal.text));
         // The error itself says more than that nobody can be told of it.
-        drop(status::refuse(&context, &pool, &name, refused, held.as_deref()).await);
+        drop(status::write_blocked(&context, &pool, &name, refused, held.as_deref()).await);
     }
     outcome
 }
@@ -100,35 +100,35 @@ fn before(pool: &QueuePool) -> &[Condition] {
 }
 
 /// `held` tells what holds a pool that is on its way out, also when something fails then.
-async fn look(
+async fn reconcile_once(
     pool: &QueuePool,
     context: &Context,
     held: &mut Option<String>,
 ) -> Result<Action, Error> {
-    let (namespace, own) = place(pool)?;
-    let state = finalizer::keep(context, pool).await?;
-    if state == Held::Released {
+    let (namespace, own) = namespace_and_name(pool)?;
+    let state = finalizer::reconcile_finalizer(context, pool).await?;
+    if state == DeletionState::Released {
         return Ok(Action::await_change());
     }
     let name = build::name(pool, namespace);
     let state = match state {
-        Held::By(_) => finalizer::leave(context, pool, &name).await?,
+        DeletionState::By(_) => finalizer::advance_deletion(context, pool, &name).await?,
         other => other,
     };
     *held = match state {
-        Held::Released => return Ok(Action::await_change()),
-        Held::Stays => None,
-        Held::By(text) => Some(text),
+        DeletionState::Released => return Ok(Action::await_change()),
+        DeletionState::NotDeleting => None,
+        DeletionState::By(text) => Some(text),
     };
     let held = held.clone();
     let refuse = async |reason: Reason, text: String| {
         let text = [Some(text), held.clone()].into_iter().flatten();
         let text = text.collect::<Vec<_>>().join("; ");
-        status::refuse(context, pool, &name, Some((reason, text)), held.as_deref()).await
+        status::write_blocked(context, pool, &name, Some((reason, text)), held.as_deref()).await
     };
     let cluster = match lookup::cluster(&context.client, namespace, &name.cluster).await? {
         // Its nodes are needed until its mail is delivered.
-        None if held.is_some() => leftover::remembered(context, &name).await?,
+        None if held.is_some() => leftover::last_declared_cluster(context, &name).await?,
         found => found,
     };
     let Some(cluster) = cluster else {
@@ -138,7 +138,7 @@ async fn look(
         );
         return refuse(Reason::ClusterNotFound, text).await;
     };
-    let all = of_cluster(context, namespace, |other: &QueuePool| {
+    let all = list_in_cluster(context, namespace, |other: &QueuePool| {
         other.spec.cluster_ref.name == name.cluster
     })
     .await?;
@@ -163,13 +163,13 @@ async fn look(
             name.cluster
         )));
     };
-    go_on(context, pool, &cluster, &name, &ca, held).await
+    plan_and_execute(context, pool, &cluster, &name, &ca, held).await
 }
 
 /// The hash that a pool's pods carry when they have the declared image, pull secrets and template.
 pub fn declared_hash(pool: &QueuePool, cluster: &RelayCluster, image: &str) -> String {
     // The hash covers neither the namespace nor the id of the queue.
-    build::hash(&Parts {
+    build::hash(&PoolInputs {
         pool,
         cluster,
         name: &build::name(pool, ""),
@@ -180,7 +180,7 @@ pub fn declared_hash(pool: &QueuePool, cluster: &RelayCluster, image: &str) -> S
 
 /// The pods of a pool.
 pub async fn pods(context: &Context, pool: &QueuePool) -> Result<Vec<Pod>, Error> {
-    let (namespace, _) = place(pool)?;
+    let (namespace, _) = namespace_and_name(pool)?;
     let api: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
     let selected = ListParams::default().labels(&build::name(pool, namespace).selector_text());
     Ok(api.list(&selected).await?.items)
@@ -196,8 +196,14 @@ async fn renew_while_paused(
     let Some(ca) = pki::find_ca(&context.client, &name.namespace, &name.cluster).await? else {
         return Ok(());
     };
-    let seen = observe::observe(&context.client, name, None, &context.cache::<Endings>()).await?;
-    let parts = Parts {
+    let seen = observe::observe(
+        &context.client,
+        name,
+        None,
+        &context.cache::<Terminations>(),
+    )
+    .await?;
+    let parts = PoolInputs {
         pool,
         cluster,
         name,
@@ -212,20 +218,20 @@ async fn renew_while_paused(
 
 /// Asks the queue, decides, does it, and tells people, in this order: whether mail can be kept is told whatever fails then. `held`:
 /// the pool is on its way out, and this holds it.
-async fn go_on(
+async fn plan_and_execute(
     context: &Context,
     pool: &QueuePool,
     cluster: &RelayCluster,
     name: &PoolName,
-    ca: &Pair,
+    ca: &CertificateAndKey,
     held: Option<String>,
 ) -> Result<Action, Error> {
     let address = names::queue_service(&name.pool, &name.namespace);
     let queue = context.queue(&name.namespace, &name.cluster, &address, ca)?;
     let admin = queue.admin();
     // Without a running node the question would only time out.
-    let answer = match observe::may_answer(&pods(context, pool).await?) {
-        true => ask::ask(&admin).await,
+    let answer = match observe::any_running(&pods(context, pool).await?) {
+        true => ask::query_queue(&admin).await,
         false => Err("no queue node runs".into()),
     };
     let unreachable = answer.as_ref().err().cloned();
@@ -233,61 +239,63 @@ async fn go_on(
         &context.client,
         name,
         answer.ok(),
-        &context.cache::<Endings>(),
+        &context.cache::<Terminations>(),
     )
     .await?;
 
     let noted = pool.status.as_ref().and_then(|old| old.cluster_id.clone());
     let known = seen.cluster_id.clone().or_else(|| noted.clone());
     let cluster_id = known.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let parts = Parts {
+    let parts = PoolInputs {
         pool,
         cluster,
         name,
         image: &image_of(cluster, &context.node_image),
         cluster_id: &cluster_id,
     };
-    let window_closed = Schedule::of(cluster, Timestamp::now()).closed;
+    let window_closed = Schedule::evaluate(cluster, Timestamp::now()).closed;
     let desired = desired(&parts, &seen, window_closed.is_none());
     let queue = seen.observed.queue.as_ref();
     let lost = queue.map(|queue| plan::lost(&desired, &seen.observed, queue));
     // The id of the queue is written down before the first claim is made: it must not be made twice.
     let step = match noted.as_ref() == Some(&cluster_id) {
-        true if held.is_some() => plan::keep_up(&seen.observed),
+        true if held.is_some() => plan::plan_draining(&seen.observed),
         true => plan::plan(&desired, &seen.observed),
         false => Step::Wait("the id of the queue is written down".into()),
     };
-    let mut came = Came::default();
-    let outcome = carry_out(context, &parts, &seen, ca, &admin, &step, &mut came).await;
+    let mut results = StepResults::default();
+    let outcome = apply_and_execute(context, &parts, &seen, ca, &admin, &step, &mut results).await;
     let rejected = match outcome {
         Ok(()) => None,
         Err(error) => Some(Refusal::including_own(&error).ok_or(error)?),
     };
     let holds = held.is_some();
-    let told = status::Told {
+    let report = status::ReconcileReport {
         step: &step,
-        ends: &came.ends,
+        cert_expiries: &results.cert_expiries,
         lost: &lost.unwrap_or_default(),
         unreachable,
-        refusal: held.or(came.refusal).or_else(|| came.volume.clone()),
-        volume: came.volume,
+        refusal: held
+            .or(results.refusal)
+            .or_else(|| results.volume_error.clone()),
+        volume_error: results.volume_error,
         window_closed,
         rejected: rejected.as_ref(),
     };
-    status::write(context, &parts, &seen, told).await?;
+    status::write(context, &parts, &seen, report).await?;
     if let Some(rejected) = rejected {
         // It is told, and tried again after a pause that grows.
         return Err(Error::Refused(rejected.text));
     }
     Ok(Action::requeue(match step {
-        Step::Done | Step::Wait(_) if holds => HELD,
-        Step::Done => AT_REST,
-        _ => UNDER_WAY,
+        Step::Done | Step::Wait(_) if holds => DRAIN_INTERVAL,
+        Step::Done => IDLE_INTERVAL,
+        _ => BUSY_INTERVAL,
     }))
 }
 
 /// What the planner is to bring about.
-fn desired(parts: &Parts<'_>, seen: &Seen, may_restart: bool) -> Desired {
+fn desired(parts: &PoolInputs<'_>, seen: &PoolSnapshot, may_restart: bool) -> Desired {
     let spec = &parts.pool.spec;
     let replace_after = u64::try_from(spec.replace_after_seconds).unwrap_or_default();
     let status = parts.pool.status.as_ref();
@@ -295,7 +303,7 @@ fn desired(parts: &Parts<'_>, seen: &Seen, may_restart: bool) -> Desired {
         replicas: usize::try_from(spec.replicas).unwrap_or(1),
         replication_factor: usize::try_from(spec.replication_factor).unwrap_or(1),
         hash: build::hash(parts),
-        begun: status.is_some_and(|status| !status.members.is_empty()),
+        bootstrapped: status.is_some_and(|status| !status.members.is_empty()),
         replace_after_ms: (replace_after > 0).then_some(replace_after * 1000),
         undersized: seen.smaller_than(&spec.storage.size),
         losing_claims: seen.losing_their_claims(),
@@ -305,24 +313,24 @@ fn desired(parts: &Parts<'_>, seen: &Seen, may_restart: bool) -> Desired {
 
 /// What came of a look, also of one that broke off.
 #[derive(Default)]
-struct Came {
+struct StepResults {
     /// When the certificates of nodes end.
-    ends: BTreeMap<u64, Timestamp>,
+    cert_expiries: BTreeMap<u64, Timestamp>,
     /// Why a volume cannot grow.
-    volume: Option<String>,
+    volume_error: Option<String>,
     /// What the queue does not let be done.
     refusal: Option<String>,
 }
 
 /// States what every pool has, and does the step.
-async fn carry_out(
+async fn apply_and_execute(
     context: &Context,
-    parts: &Parts<'_>,
-    seen: &Seen,
-    ca: &Pair,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+    ca: &CertificateAndKey,
     admin: &AdminClient,
     step: &Step,
-    came: &mut Came,
+    results: &mut StepResults,
 ) -> Result<(), Error> {
     let (pool, name) = (parts.pool, parts.name);
     act::protect_claims(context, parts, seen).await?;
@@ -342,17 +350,21 @@ async fn carry_out(
         None if queue.is_some() => delete_own(&budgets, &name.object()).await?,
         None => {}
     }
-    came.ends = act::renew_leaves(context, parts, seen, ca).await?;
+    results.cert_expiries = act::renew_leaves(context, parts, seen, ca).await?;
     act::label_members(context, parts, seen).await?;
-    came.volume = act::grow_volumes(context, parts, seen).await?;
+    results.volume_error = act::grow_volumes(context, parts, seen).await?;
     if matches!(step, Step::Done | Step::Wait(_)) {
         return Ok(());
     }
     tracing::info!(pool = name.pool, namespace = name.namespace, ?step, "acts");
-    match act::act(context, parts, seen, ca, admin, step).await {
-        Ok(()) => context.tell(pool, "Changed", status::what(step)).await,
+    match act::execute_step(context, parts, seen, ca, admin, step).await {
+        Ok(()) => {
+            context
+                .info(pool, "Changed", status::describe_step(step))
+                .await
+        }
         // No is an answer and not a failure.
-        Err(Error::Refused(text)) => came.refusal = Some(text),
+        Err(Error::Refused(text)) => results.refusal = Some(text),
         Err(error) => return Err(error),
     }
     Ok(())

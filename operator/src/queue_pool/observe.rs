@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ask::{Answer, Node, Overview, Stage};
-use super::ended::{self, Endings};
+use super::ask::{MemberStage, Node, Overview, QueueReport};
+use super::ended::{self, Terminations};
 use super::plan::{self, Claim, Member, Observed, Queue};
 use crate::error::Error;
 use crate::names::{self, PoolName};
@@ -16,7 +16,7 @@ use kube::{Client, ResourceExt};
 const OVERDUE: SignedDuration = SignedDuration::from_secs(60);
 
 /// Everything that was seen.
-pub struct Seen {
+pub struct PoolSnapshot {
     /// As the planner wants it.
     pub observed: Observed,
     /// Id of the queue, from its claims.
@@ -26,10 +26,10 @@ pub struct Seen {
     /// The claims themselves.
     pub claims: BTreeMap<u64, PersistentVolumeClaim>,
     /// The queue's whole answer.
-    pub answer: Option<Answer>,
+    pub answer: Option<QueueReport>,
 }
 
-impl Seen {
+impl PoolSnapshot {
     /// Nodes whose claims ask for less than this quantity.
     pub fn smaller_than(&self, size: &str) -> BTreeSet<u64> {
         let wanted = resource::parse_quantity(size).unwrap_or_default();
@@ -57,9 +57,9 @@ impl Seen {
 pub async fn observe(
     client: &Client,
     name: &PoolName,
-    mut answer: Option<Answer>,
-    endings: &Endings,
-) -> Result<Seen, Error> {
+    mut answer: Option<QueueReport>,
+    endings: &Terminations,
+) -> Result<PoolSnapshot, Error> {
     let selected = ListParams::default().labels(&name.selector_text());
     let api: Api<Pod> = Api::namespaced(client.clone(), &name.namespace);
     let pods: BTreeMap<u64, Pod> = by_node(api.list(&selected).await?.items);
@@ -84,17 +84,17 @@ pub async fn observe(
             .filter(|(node, claim)| {
                 claim.metadata.deletion_timestamp.is_none() || pods.contains_key(node)
             })
-            .map(|(node, claim)| (*node, seen_claim(&claim.metadata)))
+            .map(|(node, claim)| (*node, observed_claim(&claim.metadata)))
             .collect(),
         pods: pods
             .iter()
-            .map(|(node, pod)| (*node, seen_pod(pod, endings)))
+            .map(|(node, pod)| (*node, observed_pod(pod, endings)))
             .collect(),
         queue: answer
             .as_ref()
-            .and_then(|answer| Some(seen_queue(answer, answer.overview?))),
+            .and_then(|answer| Some(observed_queue(answer, answer.overview?))),
     };
-    Ok(Seen {
+    Ok(PoolSnapshot {
         observed,
         claims,
         cluster_id,
@@ -118,7 +118,7 @@ fn requested(claim: &PersistentVolumeClaim) -> Option<u64> {
     resource::parse_quantity(&requests.get("storage")?.0).ok()
 }
 
-fn seen_claim(metadata: &ObjectMeta) -> Claim {
+fn observed_claim(metadata: &ObjectMeta) -> Claim {
     let note = |name: &str| {
         metadata
             .annotations
@@ -136,7 +136,7 @@ fn seen_claim(metadata: &ObjectMeta) -> Claim {
     }
 }
 
-fn seen_pod(pod: &Pod, endings: &Endings) -> plan::Pod {
+fn observed_pod(pod: &Pod, endings: &Terminations) -> plan::Pod {
     let now = Timestamp::now();
     let ended = endings.pause(pod, now);
     plan::Pod {
@@ -145,12 +145,12 @@ fn seen_pod(pod: &Pod, endings: &Endings) -> plan::Pod {
             .get(names::TEMPLATE_HASH)
             .cloned()
             .unwrap_or_default(),
-        runs: has_process(pod),
+        running: has_process(pod),
         // One that was evicted may say so for ever.
         ready: is_ready(pod) && ended.is_none(),
-        leaving: pod.metadata.deletion_timestamp.is_some(),
+        terminating: pod.metadata.deletion_timestamp.is_some(),
         overdue: is_overdue(pod, now),
-        ended_ms: ended.map(|pause| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)),
+        replace_in_ms: ended.map(|pause| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)),
     }
 }
 
@@ -162,7 +162,7 @@ fn is_overdue(pod: &Pod, now: Timestamp) -> bool {
 
 /// Of these pods one may answer. That none is ready says nothing: none is while a single group has no leader, which is when people
 /// want to know what is wrong.
-pub fn may_answer(pods: &[Pod]) -> bool {
+pub fn any_running(pods: &[Pod]) -> bool {
     pods.iter().any(has_process)
 }
 
@@ -190,8 +190,8 @@ pub fn is_ready(pod: &Pod) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-fn seen_queue(answer: &Answer, overview: Overview) -> Queue {
-    let crowd = |zone: &str| {
+fn observed_queue(answer: &QueueReport, overview: Overview) -> Queue {
+    let in_zone = |zone: &str| {
         let nodes = answer.nodes.values();
         nodes.filter(|node| node.zone == zone).count()
     };
@@ -200,15 +200,15 @@ fn seen_queue(answer: &Answer, overview: Overview) -> Queue {
         nodes.filter(|node| node.machine == machine).count()
     };
     let member = |node: &Node| Member {
-        crowd: crowd(&node.zone),
+        in_zone: in_zone(&node.zone),
         on_machine: on_machine(&node.machine),
-        leaving: node.stage == Stage::Leaving,
-        joining: node.stage == Stage::Joining,
-        rests: node.rests,
+        leaving: node.stage == MemberStage::Leaving,
+        joining: node.stage == MemberStage::Joining,
+        avoids_leadership: node.avoids_leadership,
         leads: u32::try_from(node.leads).unwrap_or(u32::MAX),
         silent_ms: node.silent_ms,
     };
-    let speaks = |node: &Node| node.stage != Stage::Silent;
+    let is_reporting = |node: &Node| node.stage != MemberStage::Silent;
     Queue {
         members: answer
             .nodes
@@ -217,10 +217,10 @@ fn seen_queue(answer: &Answer, overview: Overview) -> Queue {
             .collect(),
         highest_node: overview.highest_node,
         replication_factor: overview.replication_factor as usize,
-        leaderless: answer.groups - answer.led,
-        settled: answer.groups == answer.in_step
+        leaderless: answer.groups - answer.with_leader,
+        settled: answer.groups == answer.in_sync
             && overview.moves_left == 0
-            && answer.nodes.values().all(speaks),
+            && answer.nodes.values().all(is_reporting),
     }
 }
 
@@ -245,25 +245,25 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_of_which_no_node_is_ready_is_asked_what_is_wrong() {
+    fn unready_but_running_pods_are_queried() {
         let (runs, waits) = (pod("running"), pod("waiting"));
         assert!(!is_ready(&runs));
-        assert!(may_answer(&[waits.clone(), runs]));
-        assert!(!may_answer(&[waits]));
+        assert!(any_running(&[waits.clone(), runs]));
+        assert!(!any_running(&[waits]));
     }
 
     #[test]
-    fn a_pod_that_ended_for_good_has_no_process_and_is_not_ready_whatever_it_said_last() {
+    fn terminated_pod_is_neither_running_nor_ready() {
         let mut evicted = pod("running");
         let status = evicted.status.as_mut().expect("it has one");
         status.phase = Some("Failed".into());
         status.conditions.as_mut().expect("one")[0].status = "True".into();
-        let seen = seen_pod(&evicted, &Endings::default());
+        let seen = observed_pod(&evicted, &Terminations::default());
         assert_eq!(
-            (seen.runs, seen.ready, seen.ended_ms),
+            (seen.running, seen.ready, seen.replace_in_ms),
             (false, false, Some(0))
         );
-        assert!(!may_answer(&[evicted]));
+        assert!(!any_running(&[evicted]));
     }
 
     #[test]

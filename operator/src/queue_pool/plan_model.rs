@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::*;
 
 /// Turns of the model until a new pod's process runs, and until one that was told to go is gone.
-const TURNS: u8 = 2;
+const POD_TICKS: u8 = 2;
 /// An image whose process never runs.
-pub const BAD: &str = "bad";
+pub const BAD_IMAGE: &str = "bad";
 
 #[derive(Clone, Debug)]
-pub enum Trouble {
+pub enum Fault {
     /// Nothing; the model moves on.
     None,
     /// The operator dies before it does what it decided.
@@ -25,7 +25,7 @@ pub enum Trouble {
     VolumeGone(u64),
     /// The Kubernetes node of a pod dies, when the queue would survive it or does not know the pod's node: the pod is told to go,
     /// and nobody is there to end it.
-    NeverEnds(u64),
+    StuckTerminating(u64),
     /// A pod ends for good, as one that is evicted for want of memory, or whose Kubernetes node shuts down; the next one comes after so
     /// many turns.
     Ends(u64, u8),
@@ -35,12 +35,12 @@ pub enum Trouble {
     Scale(usize),
     /// Somebody wants another number of copies.
     Copies(usize),
-    /// The image changes; one of them is [`BAD`].
+    /// The image changes; one of them is [`BAD_IMAGE`].
     Image(u8),
     /// The queue does not answer.
     QueueSilent,
     /// For so many turns no pod finds a place to run.
-    NoRoom(u8),
+    Unschedulable(u8),
     /// A group has no leader for so many turns, the control group perhaps: no node is ready, and each is needed.
     Leaderless(u8, bool),
 }
@@ -58,12 +58,12 @@ pub struct Model {
     ids: BTreeSet<u64>,
     /// Turns since a pod was made, or told to go.
     age: BTreeMap<u64, u8>,
-    /// See [`Trouble::NeverEnds`]: nodes whose pods are like that, and say what they said last.
+    /// See [`Fault::StuckTerminating`]: nodes whose pods are like that, and say what they said last.
     dead: BTreeSet<u64>,
-    /// See [`Trouble::Leaderless`].
+    /// See [`Fault::Leaderless`].
     leaderless: u8,
     control: bool,
-    /// See [`Trouble::NoRoom`].
+    /// See [`Fault::Unschedulable`].
     no_room: u8,
     /// The queue answered when it was looked at last.
     answered: Cell<bool>,
@@ -76,7 +76,7 @@ impl Model {
                 replicas: replicas.max(factor),
                 replication_factor: factor,
                 hash: "a".into(),
-                begun: false,
+                bootstrapped: false,
                 replace_after_ms: Some(1000),
                 undersized: BTreeSet::new(),
                 losing_claims: BTreeSet::new(),
@@ -100,13 +100,13 @@ impl Model {
 
     /// A member answers when its process runs and its disk is there.
     fn up(&self, node: u64) -> bool {
-        let runs = self.pods.get(&node).is_some_and(|pod| pod.runs);
+        let runs = self.pods.get(&node).is_some_and(|pod| pod.running);
         self.claims.contains_key(&node) && runs && !self.dead.contains(&node)
     }
 
     /// It does so and was not told to go.
     fn stays(&self, node: u64) -> bool {
-        self.up(node) && !self.pods[&node].leaving
+        self.up(node) && !self.pods[&node].terminating
     }
 
     /// Whoever joins has no vote yet.
@@ -143,17 +143,18 @@ impl Model {
     }
 
     /// What happens by itself: pods start and end, the first nodes find each other, groups move.
-    pub fn live(&mut self) {
+    pub fn tick(&mut self) {
         for age in self.age.values_mut() {
             *age = age.saturating_add(1);
         }
-        self.pods
-            .retain(|node, pod| !pod.leaving || self.age[node] < TURNS || self.dead.contains(node));
+        self.pods.retain(|node, pod| {
+            !pod.terminating || self.age[node] < POD_TICKS || self.dead.contains(node)
+        });
         for (node, pod) in &mut self.pods {
-            pod.overdue = pod.leaving && self.age[node] >= TURNS;
-            let starts = pod.hash != BAD && self.age[node] >= TURNS && self.no_room == 0;
-            pod.runs |= starts && pod.ended_ms.is_none();
-            pod.ended_ms = pod.ended_ms.map(|turns| turns.saturating_sub(1));
+            pod.overdue = pod.terminating && self.age[node] >= POD_TICKS;
+            let starts = pod.hash != BAD_IMAGE && self.age[node] >= POD_TICKS && self.no_room == 0;
+            pod.running |= starts && pod.replace_in_ms.is_none();
+            pod.replace_in_ms = pod.replace_in_ms.map(|turns| turns.saturating_sub(1));
         }
         let first = self.claims.values().find_map(|claim| claim.initial.clone());
         if let Some(first) = first
@@ -161,7 +162,7 @@ impl Model {
             && first.iter().all(|node| self.up(*node))
         {
             self.begun = true;
-            self.desired.begun = true;
+            self.desired.bootstrapped = true;
             self.factor = first.len();
             self.highest = *first.last().expect("at least one");
             self.members = first
@@ -186,7 +187,7 @@ impl Model {
         // As the program has it: a node is ready while it knows a leader of every group.
         let led = self.has_majority() && self.leaderless == 0;
         for (node, pod) in &mut self.pods {
-            pod.ready = pod.runs && led && !self.dead.contains(node);
+            pod.ready = pod.running && led && !self.dead.contains(node);
         }
         self.leaderless = self.leaderless.saturating_sub(1);
         self.no_room = self.no_room.saturating_sub(1);
@@ -196,10 +197,10 @@ impl Model {
         }
         // Somebody leads who was not asked not to, if there is one. A process that starts anew has forgotten the question.
         for (node, member) in &mut self.members {
-            member.rests &= up.contains(node);
+            member.avoids_leadership &= up.contains(node);
         }
         let willing = self.members.iter().filter(|(node, _)| up.contains(node));
-        let leads = willing.min_by_key(|(node, member)| (member.rests, **node));
+        let leads = willing.min_by_key(|(node, member)| (member.avoids_leadership, **node));
         let leads = leads.map(|(node, _)| *node);
         for (node, member) in &mut self.members {
             member.leads = u32::from(Some(*node) == leads);
@@ -244,7 +245,10 @@ impl Model {
             }
             Step::MoveLeaders { node } => {
                 assert!(self.settled(), "leaders are moved while copies are behind");
-                self.members.get_mut(node).expect("a member").rests = true;
+                self.members
+                    .get_mut(node)
+                    .expect("a member")
+                    .avoids_leadership = true;
             }
             Step::DeletePod { node } => {
                 let member = self.members.contains_key(node);
@@ -267,7 +271,7 @@ impl Model {
     fn replace_pod(&mut self, node: u64) {
         let ended = self.pods.remove(&node).expect("it is there");
         assert!(
-            ended.ended_ms.is_some() && !ended.runs && !ended.leaving,
+            ended.replace_in_ms.is_some() && !ended.running && !ended.terminating,
             "a process may still write on the volume of node {node}"
         );
         let known = node > self.highest || self.members.contains_key(&node);
@@ -284,11 +288,11 @@ impl Model {
         claim.used = true;
         let pod = Pod {
             hash: self.desired.hash.clone(),
-            runs: false,
+            running: false,
             ready: false,
-            leaving: false,
+            terminating: false,
             overdue: false,
-            ended_ms: None,
+            replace_in_ms: None,
         };
         self.age.insert(node, 0);
         let other = self.pods.insert(node, pod);
@@ -299,14 +303,14 @@ impl Model {
     fn fail(&mut self, node: u64, turns: u8) {
         let dead = self.dead.contains(&node);
         if let Some(pod) = self.pods.get_mut(&node).filter(|_| !dead) {
-            (pod.runs, pod.ready) = (false, false);
-            pod.ended_ms = Some(turns.into());
+            (pod.running, pod.ready) = (false, false);
+            pod.replace_in_ms = Some(turns.into());
         }
     }
 
     /// The pod is told to go.
     fn end(&mut self, node: u64) {
-        self.pods.get_mut(&node).expect("it is there").leaving = true;
+        self.pods.get_mut(&node).expect("it is there").terminating = true;
         self.age.insert(node, 0);
     }
 
@@ -335,26 +339,26 @@ impl Model {
         self.members.get_mut(&node).expect("a member").leaving = true;
     }
 
-    pub fn trouble(&mut self, trouble: &Trouble) {
+    pub fn inject(&mut self, trouble: &Fault) {
         match trouble {
-            Trouble::PodGone(node) => {
+            Fault::PodGone(node) => {
                 self.pods.remove(node);
                 self.dead.remove(node);
             }
-            Trouble::Evicted(node) => {
-                let sound = |pod: &Pod| pod.ready && !pod.leaving;
+            Fault::Evicted(node) => {
+                let sound = |pod: &Pod| pod.ready && !pod.terminating;
                 if self.pods.contains_key(node) && self.pods.values().all(sound) {
                     self.end(*node);
                 }
             }
-            Trouble::NeverEnds(node) => {
+            Fault::StuckTerminating(node) => {
                 let unknown = self.begun && !self.members.contains_key(node);
                 if self.pods.contains_key(node) && (unknown || self.survives_a_loss()) {
                     self.end(*node);
                     self.dead.insert(*node);
                 }
             }
-            Trouble::VolumeGone(node) => {
+            Fault::VolumeGone(node) => {
                 if self.survives_a_loss() {
                     self.pods.remove(node);
                     self.dead.remove(node);
@@ -365,25 +369,25 @@ impl Model {
                     }
                 }
             }
-            Trouble::Ends(node, turns) => self.fail(*node, *turns),
-            Trouble::AllEnd => {
+            Fault::Ends(node, turns) => self.fail(*node, *turns),
+            Fault::AllEnd => {
                 let all: Vec<u64> = self.pods.keys().copied().collect();
                 all.into_iter().for_each(|node| self.fail(node, 0));
             }
-            Trouble::Scale(replicas) => {
+            Fault::Scale(replicas) => {
                 self.desired.replicas = (*replicas).max(self.desired.replication_factor);
             }
-            Trouble::Copies(copies) => {
+            Fault::Copies(copies) => {
                 self.desired.replication_factor = *copies;
                 self.desired.replicas = self.desired.replicas.max(*copies);
             }
-            Trouble::Image(0) => self.desired.hash = BAD.into(),
-            Trouble::Image(image) => self.desired.hash = format!("{image}"),
-            Trouble::Leaderless(turns, control) => {
+            Fault::Image(0) => self.desired.hash = BAD_IMAGE.into(),
+            Fault::Image(image) => self.desired.hash = format!("{image}"),
+            Fault::Leaderless(turns, control) => {
                 (self.leaderless, self.control) = (*turns, *control);
             }
-            Trouble::NoRoom(turns) => self.no_room = *turns,
-            Trouble::None | Trouble::OperatorDies | Trouble::QueueSilent => {}
+            Fault::Unschedulable(turns) => self.no_room = *turns,
+            Fault::None | Fault::OperatorDies | Fault::QueueSilent => {}
         }
     }
 
@@ -396,13 +400,13 @@ impl Model {
     /// But for what is left of nodes whose pods never end.
     pub fn as_declared(&self) -> bool {
         let claims = self.claims.iter().filter(|(_, claim)| !claim.retired);
-        let live = claims.filter(|(node, _)| !self.dead.contains(node)).count();
+        let tick = claims.filter(|(node, _)| !self.dead.contains(node)).count();
         let pods = self.pods.iter();
         let pods = pods.filter(|(node, _)| !self.dead.contains(node));
         self.factor == self.desired.replication_factor
             && self.members.len() == self.desired.replicas
             && pods.clone().count() == self.desired.replicas
-            && live == self.desired.replicas
+            && tick == self.desired.replicas
             && pods.clone().all(|(_, pod)| pod.hash == self.desired.hash)
     }
 

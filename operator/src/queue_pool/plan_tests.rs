@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use model::{BAD, Model, Trouble};
+use model::{BAD_IMAGE, Fault, Model};
 
 #[path = "plan_model.rs"]
 mod model;
@@ -15,44 +15,44 @@ mod model;
 /// More steps than any of these pools needs, with the model's own moves in between.
 const STEPS_MAX: usize = 400;
 
-fn troubles() -> impl Strategy<Value = Vec<Trouble>> {
+fn troubles() -> impl Strategy<Value = Vec<Fault>> {
     let one = prop_oneof![
-        6 => Just(Trouble::None),
-        2 => Just(Trouble::OperatorDies),
-        1 => Just(Trouble::QueueSilent),
-        2 => (1..9_u64).prop_map(Trouble::PodGone),
-        1 => (1..9_u64).prop_map(Trouble::Evicted),
-        1 => (1..9_u64).prop_map(Trouble::VolumeGone),
-        1 => (1..9_u64).prop_map(Trouble::NeverEnds),
-        1 => (1..9_u64, 0..5_u8).prop_map(|(node, turns)| Trouble::Ends(node, turns)),
-        1 => Just(Trouble::AllEnd),
-        1 => (1..7_usize).prop_map(Trouble::Scale),
-        1 => prop_oneof![Just(1_usize), Just(3), Just(5)].prop_map(Trouble::Copies),
-        1 => (0..4_u8).prop_map(Trouble::Image),
-        1 => (1..30_u8).prop_map(Trouble::NoRoom),
-        1 => (1..16_u8, any::<bool>()).prop_map(|(turns, control)| Trouble::Leaderless(turns, control)),
+        6 => Just(Fault::None),
+        2 => Just(Fault::OperatorDies),
+        1 => Just(Fault::QueueSilent),
+        2 => (1..9_u64).prop_map(Fault::PodGone),
+        1 => (1..9_u64).prop_map(Fault::Evicted),
+        1 => (1..9_u64).prop_map(Fault::VolumeGone),
+        1 => (1..9_u64).prop_map(Fault::StuckTerminating),
+        1 => (1..9_u64, 0..5_u8).prop_map(|(node, turns)| Fault::Ends(node, turns)),
+        1 => Just(Fault::AllEnd),
+        1 => (1..7_usize).prop_map(Fault::Scale),
+        1 => prop_oneof![Just(1_usize), Just(3), Just(5)].prop_map(Fault::Copies),
+        1 => (0..4_u8).prop_map(Fault::Image),
+        1 => (1..30_u8).prop_map(Fault::Unschedulable),
+        1 => (1..16_u8, any::<bool>()).prop_map(|(turns, control)| Fault::Leaderless(turns, control)),
     ];
     prop::collection::vec(one, 0..120)
 }
 
 proptest! {
     #[test]
-    fn whatever_happens_the_pool_becomes_what_is_declared(
+    fn pool_converges_after_any_faults(
         replicas in 1..7_usize,
         factor in prop_oneof![Just(1_usize), Just(3), Just(5)],
         troubles in troubles(),
     ) {
         let mut model = Model::new(replicas, factor);
         for trouble in &troubles {
-            model.trouble(trouble);
-            let seen = model.observe(matches!(trouble, Trouble::QueueSilent));
+            model.inject(trouble);
+            let seen = model.observe(matches!(trouble, Fault::QueueSilent));
             let step = plan(&model.desired, &seen);
-            if !matches!(trouble, Trouble::OperatorDies) {
+            if !matches!(trouble, Fault::OperatorDies) {
                 model.act(&step);
             }
-            model.live();
+            model.tick();
         }
-        if model.desired.hash == BAD {
+        if model.desired.hash == BAD_IMAGE {
             model.desired.hash = "good".into();
         }
         let mut last = Step::Done;
@@ -62,7 +62,7 @@ proptest! {
                 return Ok(());
             }
             model.act(&last);
-            model.live();
+            model.tick();
         }
         prop_assert!(false, "still {last:?} after {STEPS_MAX} steps");
     }
@@ -74,7 +74,7 @@ fn run(model: &mut Model) -> Vec<Step> {
     for _ in 0..60 {
         let step = plan(&model.desired, &model.observe(false));
         model.act(&step);
-        model.live();
+        model.tick();
         if !matches!(step, Step::Done | Step::Wait(_)) {
             steps.push(step);
         }
@@ -86,7 +86,7 @@ fn run(model: &mut Model) -> Vec<Step> {
 fn a_lost_disk_is_replaced_under_a_new_id_before_the_lost_node_goes() {
     let mut model = Model::new(3, 3);
     run(&mut model);
-    model.trouble(&Trouble::VolumeGone(2));
+    model.inject(&Fault::VolumeGone(2));
     let steps = run(&mut model);
     let expected = [
         Step::CreateClaim {
@@ -102,10 +102,10 @@ fn a_lost_disk_is_replaced_under_a_new_id_before_the_lost_node_goes() {
 
 /// Nobody answers, for all of them ended: the queue stayed away until somebody deleted the pods.
 #[test]
-fn pods_that_ended_for_good_are_made_anew_on_their_volumes_though_the_queue_does_not_answer() {
+fn terminated_pods_are_replaced_while_queue_is_down() {
     let mut model = Model::new(3, 3);
     run(&mut model);
-    model.trouble(&Trouble::AllEnd);
+    model.inject(&Fault::AllEnd);
     assert!(model.observe(false).queue.is_none());
     let next = plan(&model.desired, &model.observe(false));
     assert_eq!(next, replaced([1, 2, 3]), "all in one look");
@@ -121,51 +121,54 @@ fn replaced<const N: usize>(nodes: [u64; N]) -> Step {
 }
 
 #[test]
-fn a_pod_that_ends_again_and_again_waits_for_its_turn_and_holds_up_no_other() {
+fn pod_in_backoff_blocks_no_other_replacement() {
     let mut model = Model::new(3, 3);
     // It is not taken for lost meanwhile.
     model.desired.replace_after_ms = None;
     run(&mut model);
-    model.trouble(&Trouble::Ends(1, 3));
-    model.trouble(&Trouble::Ends(2, 0));
+    model.inject(&Fault::Ends(1, 3));
+    model.inject(&Fault::Ends(2, 0));
     let next = plan(&model.desired, &model.observe(false));
     assert_eq!(next, replaced([2]));
     model.act(&next);
     let next = plan(&model.desired, &model.observe(false));
-    assert!(matches!(next, Step::Wait(why) if why.contains("node 1 end soon")));
+    assert!(matches!(next, Step::Wait(wait) if wait.contains("node 1 end soon")));
     assert_eq!(run(&mut model), [replaced([1])]);
 }
 
 #[test]
-fn a_pool_that_is_on_its_way_out_with_mail_in_it_needs_its_nodes_as_much() {
+fn draining_pool_keeps_its_nodes_running() {
     let mut model = Model::new(3, 3);
     run(&mut model);
-    model.trouble(&Trouble::AllEnd);
-    assert_eq!(keep_up(&model.observe(false)), replaced([1, 2, 3]));
-    model.trouble(&Trouble::PodGone(2));
-    assert_eq!(keep_up(&model.observe(false)), replaced([1, 3]));
+    model.inject(&Fault::AllEnd);
+    assert_eq!(plan_draining(&model.observe(false)), replaced([1, 2, 3]));
+    model.inject(&Fault::PodGone(2));
+    assert_eq!(plan_draining(&model.observe(false)), replaced([1, 3]));
     model.act(&replaced([1, 3]));
-    assert_eq!(keep_up(&model.observe(false)), Step::CreatePod { node: 2 });
+    assert_eq!(
+        plan_draining(&model.observe(false)),
+        Step::CreatePod { node: 2 }
+    );
 }
 
 /// The Kubernetes node of a queue node died, and nobody deletes it: the pod is on its way out for ever.
 #[test]
-fn a_pod_that_never_ends_holds_up_neither_nodes_nor_images() {
+fn stuck_pod_blocks_neither_scaling_nor_upgrades() {
     let mut model = Model::new(3, 3);
     run(&mut model);
-    model.trouble(&Trouble::NeverEnds(2));
+    model.inject(&Fault::StuckTerminating(2));
     run(&mut model);
     assert!(model.as_declared(), "replaced: {:?}", model.members);
-    model.trouble(&Trouble::Scale(4));
+    model.inject(&Fault::Scale(4));
     run(&mut model);
-    model.trouble(&Trouble::Image(1));
+    model.inject(&Fault::Image(1));
     run(&mut model);
     assert!(model.as_declared(), "it goes on: {:?}", model.members);
     let seen = model.observe(false);
-    let why = plan(&model.desired, &seen);
-    assert_eq!(why, Step::Wait(ends(2, &seen.pods[&2])));
+    let wait = plan(&model.desired, &seen);
+    assert_eq!(wait, Step::Wait(termination_message(2, &seen.pods[&2])));
     assert!(!seen.claims[&2].retired, "its pod may still write there");
-    model.trouble(&Trouble::PodGone(2));
+    model.inject(&Fault::PodGone(2));
     assert_eq!(run(&mut model), [Step::Retire { node: 2 }]);
 }
 
@@ -174,47 +177,47 @@ fn a_pod_that_never_ends_holds_up_neither_nodes_nor_images() {
 fn a_new_node_whose_pod_never_ends_is_not_waited_for() {
     let mut model = Model::new(3, 3);
     run(&mut model);
-    model.trouble(&Trouble::NoRoom(3));
-    model.trouble(&Trouble::Scale(4));
+    model.inject(&Fault::Unschedulable(3));
+    model.inject(&Fault::Scale(4));
     while !model.observe(false).pods.contains_key(&4) {
         let step = plan(&model.desired, &model.observe(false));
         model.act(&step);
     }
-    model.trouble(&Trouble::NeverEnds(4));
+    model.inject(&Fault::StuckTerminating(4));
     run(&mut model);
     assert!(model.as_declared(), "5 came: {:?}", model.members);
-    model.trouble(&Trouble::Image(1));
+    model.inject(&Fault::Image(1));
     run(&mut model);
     assert!(model.as_declared(), "it goes on: {:?}", model.members);
-    model.trouble(&Trouble::PodGone(4));
+    model.inject(&Fault::PodGone(4));
     assert_eq!(run(&mut model), [Step::Retire { node: 4 }]);
 }
 
 /// One Kubernetes node died, and the image of the two other nodes was no good: they are made anew all the same.
 #[test]
-fn a_pod_that_is_overdue_keeps_no_broken_one() {
+fn overdue_pod_does_not_block_replacing_broken_ones() {
     let desired = Model::new(3, 3).desired;
     let mut seen = outdated(false);
     let dead = seen.pods.get_mut(&2).expect("there");
-    (dead.runs, dead.leaving) = (true, true);
+    (dead.running, dead.terminating) = (true, true);
     assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
     seen.pods.get_mut(&2).expect("there").overdue = true;
     assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 1 });
 }
 
 #[test]
-fn of_nodes_in_zones_the_youngest_goes_where_most_are() {
+fn scale_down_removes_newest_node_of_fullest_zone() {
     let mut model = Model::new(4, 3);
     for _ in 0..60 {
         let step = plan(&model.desired, &model.observe(false));
         model.act(&step);
-        model.live();
+        model.tick();
     }
     model.desired.replicas = 3;
     let mut seen = model.observe(false);
     let queue = seen.queue.as_mut().expect("it answers");
     for (node, crowd) in [(1, 1), (2, 2), (3, 2), (4, 1)] {
-        queue.members.get_mut(&node).expect("a member").crowd = crowd;
+        queue.members.get_mut(&node).expect("a member").in_zone = crowd;
     }
     assert_eq!(
         plan(&model.desired, &seen),
@@ -226,7 +229,7 @@ fn of_nodes_in_zones_the_youngest_goes_where_most_are() {
 /// Five became one, node 1's disk was lost meanwhile, and the pod of the one that is left is being made anew: nobody answers, and
 /// no pod is there that would say that this queue began long ago.
 #[test]
-fn a_first_disk_that_was_lost_is_not_made_again_while_the_last_pod_is_away() {
+fn lost_initial_disk_is_not_recreated() {
     let model = Model::new(1, 1);
     let claim = Claim {
         initial: Some((1..=5).collect()),
@@ -244,11 +247,11 @@ fn a_first_disk_that_was_lost_is_not_made_again_while_the_last_pod_is_away() {
 fn outdated(runs: bool) -> Observed {
     let pod = |hash: &str, runs| Pod {
         hash: hash.into(),
-        runs,
+        running: runs,
         ready: false,
-        leaving: false,
+        terminating: false,
         overdue: false,
-        ended_ms: None,
+        replace_in_ms: None,
     };
     let claim = Claim {
         initial: Some(BTreeSet::from([1, 2, 3])),
@@ -283,49 +286,49 @@ fn while_a_group_has_no_leader_no_pod_is_taken_for_broken() {
     }
     assert_eq!(plan(&desired, &well), Step::DeletePod { node: 2 });
     let queue = seen.queue.as_mut().expect("it answers");
-    queue.members.get_mut(&3).expect("there").silent_ms = UNHEARD_MS;
+    queue.members.get_mut(&3).expect("there").silent_ms = SILENT_AFTER_MS;
     assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 3 });
 }
 
 #[test]
-fn of_pods_that_never_started_one_goes_at_a_time_and_the_next_when_the_new_one_runs() {
+fn never_started_pods_are_replaced_one_at_a_time() {
     let desired = Model::new(3, 3).desired;
     let mut seen = outdated(false);
     assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 1 });
-    seen.pods.get_mut(&1).expect("there").leaving = true;
+    seen.pods.get_mut(&1).expect("there").terminating = true;
     assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
     let new = Pod {
         hash: desired.hash.clone(),
-        leaving: false,
+        terminating: false,
         ..seen.pods[&1].clone()
     };
     seen.pods.insert(1, new);
     assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
-    seen.pods.get_mut(&1).expect("there").runs = true;
+    seen.pods.get_mut(&1).expect("there").running = true;
     assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 2 });
 }
 
 /// Three nodes, and a fourth that was asked for and finds no place to run.
 #[test]
-fn a_node_that_finds_no_room_can_be_taken_back() {
+fn unschedulable_scale_up_can_be_reverted() {
     for turns in 0..6 {
         let mut model = Model::new(3, 3);
         let go_on = |model: &mut Model, turns: usize| {
             for _ in 0..turns {
                 let step = plan(&model.desired, &model.observe(false));
                 model.act(&step);
-                model.live();
+                model.tick();
             }
         };
         go_on(&mut model, 20);
-        model.trouble(&Trouble::NoRoom(u8::MAX));
-        model.trouble(&Trouble::Scale(4));
+        model.inject(&Fault::Unschedulable(u8::MAX));
+        model.inject(&Fault::Scale(4));
         go_on(&mut model, turns);
         assert!(
             turns < 1 || model.claims.len() == 4,
             "the fourth is asked for"
         );
-        model.trouble(&Trouble::Scale(3));
+        model.inject(&Fault::Scale(3));
         go_on(&mut model, 20);
         assert!(
             model.as_declared(),
@@ -338,10 +341,10 @@ fn a_node_that_finds_no_room_can_be_taken_back() {
 #[test]
 fn a_queue_whose_volumes_are_all_gone_is_not_begun_anew() {
     let mut model = Model::new(3, 3);
-    model.desired.begun = true;
+    model.desired.bootstrapped = true;
     let nothing = Observed::default();
     assert!(matches!(plan(&model.desired, &nothing), Step::Wait(_)));
-    model.desired.begun = false;
+    model.desired.bootstrapped = false;
     let queue = Queue {
         highest_node: 3,
         ..Queue::default()
@@ -397,7 +400,7 @@ fn nodes_whose_claims_are_being_deleted_are_replaced_before_their_pods_end() {
                 assert!(!model.members.contains_key(node), "{step:?}");
             }
             model.act(&step);
-            model.live();
+            model.tick();
         }
         assert_eq!(model.members.len(), copies);
         assert!(model.members.keys().all(|node| *node > copies as u64));

@@ -12,7 +12,7 @@ pub struct Desired {
     /// What pods are made from.
     pub hash: String,
     /// The queue had members before.
-    pub begun: bool,
+    pub bootstrapped: bool,
     /// Silent for so long and without a pod, a node is lost; `None`: never.
     pub replace_after_ms: Option<u64>,
     /// Nodes whose volumes are smaller than declared: they leave first.
@@ -51,15 +51,15 @@ pub struct Pod {
     /// What it was made from.
     pub hash: String,
     /// Its process is there.
-    pub runs: bool,
+    pub running: bool,
     /// Its process says so.
     pub ready: bool,
     /// It is on its way out.
-    pub leaving: bool,
+    pub terminating: bool,
     /// It should have ended long ago, and perhaps never does: its Kubernetes node may be dead.
     pub overdue: bool,
     /// It ended for good. Another takes its place in so many milliseconds: at once, unless those before it ended soon as well.
-    pub ended_ms: Option<u64>,
+    pub replace_in_ms: Option<u64>,
 }
 
 /// What the queue says of itself.
@@ -85,13 +85,13 @@ pub struct Member {
     /// It was added and not heard of yet.
     pub joining: bool,
     /// It was asked not to lead, and hands over what it leads.
-    pub rests: bool,
+    pub avoids_leadership: bool,
     /// Groups that it leads.
     pub leads: u32,
     /// It was not heard of for so long.
     pub silent_ms: u64,
     /// Nodes in its zone, itself among them; where nobody knows of zones these are all.
-    pub crowd: usize,
+    pub in_zone: usize,
     /// Nodes on its machine, itself included.
     pub on_machine: usize,
 }

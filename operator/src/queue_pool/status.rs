@@ -8,12 +8,12 @@ use kube::runtime::controller::Action;
 use resource::{Groups, Member, MemberState, Operation, OperationType, QueuePool, QueuePoolStatus};
 use serde_json::json;
 
-use super::ask::{Answer, Node, Stage};
-use super::build::Parts;
+use super::ask::{MemberStage, Node, QueueReport};
+use super::build::PoolInputs;
 use super::health;
-use super::observe::Seen;
+use super::observe::PoolSnapshot;
 use super::plan::Step;
-use crate::conditions::{Conditions, Reason, says};
+use crate::conditions::{Conditions, Reason, has_message};
 use crate::context::Context;
 use crate::error::Error;
 use crate::names::{self, PoolName};
@@ -29,11 +29,11 @@ const CONDITIONS: [&str; 6] = [
     "ScaleBlocked",
 ];
 /// A pool that is refused looks again this often; a change of what is in its way comes by no watch.
-const REFUSED: std::time::Duration = std::time::Duration::from_secs(5);
+const BLOCKED_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Says why nothing is done with the pool: what was `refused`, or something else that is not told here. `held`: what holds a pool that is
 /// on its way out. What runs, runs on; everything else of the status stays.
-pub async fn refuse(
+pub async fn write_blocked(
     context: &Context,
     pool: &QueuePool,
     name: &PoolName,
@@ -43,13 +43,13 @@ pub async fn refuse(
     if let Some(text) = held {
         warn_once(context, pool, text).await;
     }
-    let status = undone(pool, name, refused, held, Timestamp::now());
+    let status = blocked_status(pool, name, refused, held, Timestamp::now());
     put(context, name, &status).await?;
-    Ok(Action::requeue(REFUSED))
+    Ok(Action::requeue(BLOCKED_INTERVAL))
 }
 
 /// The status of a pool with which nothing is done.
-fn undone(
+fn blocked_status(
     pool: &QueuePool,
     name: &PoolName,
     refused: Option<(Reason, String)>,
@@ -82,17 +82,17 @@ fn undone(
 /// An event of what is in the way, unless the condition says so already.
 async fn warn_once(context: &Context, pool: &QueuePool, text: &str) {
     let mut old = pool.status.iter().flat_map(|status| &status.conditions);
-    if !old.any(|old| old.type_ == "ScaleBlocked" && says(old, text)) {
+    if !old.any(|old| old.type_ == "ScaleBlocked" && has_message(old, text)) {
         context.warn(pool, "ScaleBlocked", text.to_owned()).await;
     }
 }
 
 /// What one look at a pool came to.
-pub struct Told<'a> {
+pub struct ReconcileReport<'a> {
     /// What is done.
     pub step: &'a Step,
     /// When the certificate of each node ends.
-    pub ends: &'a BTreeMap<u64, Timestamp>,
+    pub cert_expiries: &'a BTreeMap<u64, Timestamp>,
     /// Nodes in whose place others come.
     pub lost: &'a [u64],
     /// Why the queue did not answer.
@@ -100,7 +100,7 @@ pub struct Told<'a> {
     /// What is in the way.
     pub refusal: Option<String>,
     /// Why a volume cannot grow.
-    pub volume: Option<String>,
+    pub volume_error: Option<String>,
     /// Why restarts wait for a maintenance window.
     pub window_closed: Option<String>,
     /// What the API server did not take.
@@ -110,31 +110,31 @@ pub struct Told<'a> {
 /// Says what was seen and what is done.
 pub async fn write(
     context: &Context,
-    parts: &Parts<'_>,
-    seen: &Seen,
-    told: Told<'_>,
+    parts: &PoolInputs<'_>,
+    seen: &PoolSnapshot,
+    report: ReconcileReport<'_>,
 ) -> Result<(), Error> {
-    let Told {
+    let ReconcileReport {
         step,
-        ends,
+        cert_expiries: ends,
         lost,
         unreachable,
         refusal,
-        volume,
+        volume_error: volume,
         window_closed,
         rejected,
-    } = told;
+    } = report;
     let before = parts.pool.status.clone().unwrap_or_default();
     let generation = parts.pool.metadata.generation;
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
     let groups = seen.answer.as_ref();
     let groups = groups.map(|answer| groups_of(answer, parts.pool.spec.shards));
     // First of all and whatever else: whether mail can be kept.
-    quorum(groups.as_ref(), unreachable, &mut conditions);
+    set_quorum(groups.as_ref(), unreachable, &mut conditions);
     if let Some(rejected) = rejected {
         rejected.warn(context, parts.pool, &before.conditions).await;
     }
-    progress(step, rejected, &mut conditions);
+    set_progress(step, rejected, &mut conditions);
     match refusal {
         Some(text) => {
             warn_once(context, parts.pool, &text).await;
@@ -155,7 +155,7 @@ pub async fn write(
         conditions.set("Ready", false, rejected.reason, &rejected.text);
     }
     if let Some(answer) = &seen.answer {
-        health::spread(answer, &mut conditions);
+        health::report_spread(answer, &mut conditions);
     }
     conditions.summarize();
     health::report_deleted_claims(parts, seen, &mut conditions);
@@ -201,20 +201,24 @@ fn count(number: usize) -> i32 {
 
 /// The groups. Without the leader of their control group nodes tell only of those that they hold; how many there must be is
 /// declared, and one that nobody leads, or tells of, has no leader.
-fn groups_of(answer: &Answer, shards: i32) -> Groups {
+fn groups_of(answer: &QueueReport, shards: i32) -> Groups {
     let total = match answer.overview {
         Some(_) => count(answer.groups),
         None => count(answer.groups).max(shards.saturating_add(1)),
     };
     Groups {
         total,
-        with_leader: count(answer.led),
-        fully_replicated: count(answer.in_step),
+        with_leader: count(answer.with_leader),
+        fully_replicated: count(answer.in_sync),
     }
 }
 
 /// Whether every message that is in the queue can be served, and every new one kept.
-fn quorum(groups: Option<&Groups>, unreachable: Option<String>, conditions: &mut Conditions<'_>) {
+fn set_quorum(
+    groups: Option<&Groups>,
+    unreachable: Option<String>,
+    conditions: &mut Conditions<'_>,
+) {
     match (groups, unreachable) {
         (Some(groups), _) if groups.total > 0 && groups.with_leader == groups.total => {
             let text = format!("all {} groups have a leader", groups.total);
@@ -225,15 +229,15 @@ fn quorum(groups: Option<&Groups>, unreachable: Option<String>, conditions: &mut
             let text = format!("{missing} of {} groups have no leader", groups.total);
             conditions.set("QuorumHealthy", false, Reason::GroupsWithoutLeader, text);
         }
-        (None, why) => {
-            let text = why.unwrap_or_else(|| "not asked yet".into());
+        (None, detail) => {
+            let text = detail.unwrap_or_else(|| "not asked yet".into());
             conditions.unknown("QuorumHealthy", Reason::QueueUnreachable, text);
         }
     }
 }
 
 /// Whether anything is done, or the API server does not let it: for what is declared, or for what is declared elsewhere, like a quota.
-fn progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Conditions<'_>) {
+fn set_progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Conditions<'_>) {
     let wrong = rejected.filter(|rejected| rejected.reason == Reason::Invalid);
     match wrong {
         Some(wrong) => conditions.set("Accepted", false, wrong.reason, wrong.text.clone()),
@@ -246,24 +250,24 @@ fn progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Conditions
         (None, Step::Done) => {
             conditions.set("Progressing", false, Reason::Settled, "all is as declared");
         }
-        (None, step) => conditions.set("Progressing", true, Reason::Working, what(step)),
+        (None, step) => conditions.set("Progressing", true, Reason::Working, describe_step(step)),
     }
 }
 
 /// Where a node is in its life. One that says nothing is lost only when another takes its place.
-fn state(stage: Stage, lost: bool) -> MemberState {
+fn state(stage: MemberStage, lost: bool) -> MemberState {
     match stage {
-        Stage::Joining => MemberState::Joining,
-        Stage::Leaving => MemberState::Leaving,
+        MemberStage::Joining => MemberState::Joining,
+        MemberStage::Leaving => MemberState::Leaving,
         _ if lost => MemberState::Lost,
-        Stage::Ready => MemberState::Ready,
-        Stage::Silent => MemberState::Silent,
+        MemberStage::Ready => MemberState::Ready,
+        MemberStage::Silent => MemberState::Silent,
     }
 }
 
 fn members(
-    parts: &Parts<'_>,
-    answer: &Answer,
+    parts: &PoolInputs<'_>,
+    answer: &QueueReport,
     ends: &BTreeMap<u64, Timestamp>,
     lost: &[u64],
 ) -> Vec<Member> {
@@ -287,10 +291,10 @@ fn members(
 }
 
 /// A step for people.
-pub fn what(step: &Step) -> String {
+pub fn describe_step(step: &Step) -> String {
     match step {
         Step::Done => "all is as declared".into(),
-        Step::Wait(why) => why.clone(),
+        Step::Wait(detail) => detail.clone(),
         Step::CreateClaim { node, .. } => format!("node {node} gets a volume"),
         Step::CreatePod { node } => format!("node {node} gets a pod"),
         Step::ReplacePods { nodes } => {
@@ -311,8 +315,8 @@ fn operation(step: &Step, before: Option<&Operation>) -> Option<Operation> {
     let (type_, node) = match step {
         Step::Done => return None,
         // What is waited for belongs to what was begun.
-        Step::Wait(why) => {
-            let step = why.chars().take(64).collect();
+        Step::Wait(detail) => {
+            let step = detail.chars().take(64).collect();
             return before.map(|old| Operation {
                 step,
                 ..old.clone()
@@ -341,7 +345,7 @@ fn operation(step: &Step, before: Option<&Operation>) -> Option<Operation> {
     Some(Operation {
         type_,
         node_id: i64::try_from(*node).ok().filter(|node| *node > 0),
-        step: what(step).chars().take(64).collect(),
+        step: describe_step(step).chars().take(64).collect(),
         start_time: match same {
             Some(old) => old.start_time.clone(),
             None => Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
@@ -357,7 +361,7 @@ mod tests {
     use crate::conditions::find;
     use crate::queue_pool::ask::Overview;
 
-    fn said(say: impl FnOnce(&mut Conditions<'_>), type_: &str) -> (ConditionStatus, String) {
+    fn reported(say: impl FnOnce(&mut Conditions<'_>), type_: &str) -> (ConditionStatus, String) {
         let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
         say(&mut conditions);
         let all = conditions.finish(&[]);
@@ -366,20 +370,20 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_without_the_leader_of_its_control_group_is_not_healthy_and_its_groups_are_told() {
-        let mut answer = Answer {
+    fn leaderless_control_group_is_reported_as_unhealthy() {
+        let mut answer = QueueReport {
             groups: 3,
-            led: 2,
-            in_step: 2,
+            with_leader: 2,
+            in_sync: 2,
             overview: None,
-            ..Answer::default()
+            ..QueueReport::default()
         };
         let alone = groups_of(&answer, 16);
         assert_eq!((alone.total, alone.with_leader), (17, 2));
         let quorum_of = |groups: Option<&Groups>| {
-            let why = groups.is_none().then(|| "no queue node runs".to_owned());
-            said(
-                |conditions| quorum(groups, why, conditions),
+            let detail = groups.is_none().then(|| "no queue node runs".to_owned());
+            reported(
+                |conditions| set_quorum(groups, detail, conditions),
                 "QuorumHealthy",
             )
         };
@@ -395,13 +399,13 @@ mod tests {
 
     /// It was held for ever without a word when its RelayCluster and the CA were gone.
     #[test]
-    fn a_pool_that_is_held_says_so_whatever_else_cannot_be_done() {
+    fn blocked_deletion_is_always_reported() {
         let spec = json!({"clusterRef": {"name": "a"}, "storage": {"whenDeleted": "Delete"}});
         let pool = QueuePool::new("main", serde_json::from_value(spec).expect("a good spec"));
         let name = super::super::build::name(&pool, "mail");
         let gone = (Reason::ClusterNotFound, "there is no RelayCluster a".into());
         for refused in [None, Some(gone)] {
-            let status = undone(&pool, &name, refused, Some("why"), Timestamp::UNIX_EPOCH);
+            let status = blocked_status(&pool, &name, refused, Some("why"), Timestamp::UNIX_EPOCH);
             let said = find(&status.conditions, "ScaleBlocked").expect("it is said");
             assert_eq!(
                 (said.status, &*said.message),
@@ -412,27 +416,30 @@ mod tests {
 
     #[test]
     fn a_node_is_lost_only_when_another_takes_its_place() {
-        assert_eq!(state(Stage::Silent, false), MemberState::Silent);
-        assert_eq!(state(Stage::Silent, true), MemberState::Lost);
-        assert_eq!(state(Stage::Leaving, true), MemberState::Leaving);
+        assert_eq!(state(MemberStage::Silent, false), MemberState::Silent);
+        assert_eq!(state(MemberStage::Silent, true), MemberState::Lost);
+        assert_eq!(state(MemberStage::Leaving, true), MemberState::Leaving);
     }
 
     #[test]
-    fn what_the_api_server_does_not_take_stands_in_the_status() {
+    fn api_server_rejection_appears_in_status() {
         let refusal = |reason| Refusal {
             reason,
             text: "the API server refuses it: why".into(),
         };
         let step = Step::CreatePod { node: 4 };
-        let told = |rejected: Option<&Refusal>, type_: &str| {
-            let (status, _) = said(|conditions| progress(&step, rejected, conditions), type_);
+        let report = |rejected: Option<&Refusal>, type_: &str| {
+            let (status, _) = reported(
+                |conditions| set_progress(&step, rejected, conditions),
+                type_,
+            );
             status
         };
         let (wrong, full) = (refusal(Reason::Invalid), refusal(Reason::Rejected));
-        assert_eq!(told(Some(&wrong), "Accepted"), ConditionStatus::False);
-        assert_eq!(told(Some(&wrong), "Progressing"), ConditionStatus::False);
-        assert_eq!(told(Some(&full), "Accepted"), ConditionStatus::True);
-        assert_eq!(told(Some(&full), "Progressing"), ConditionStatus::False);
-        assert_eq!(told(None, "Progressing"), ConditionStatus::True);
+        assert_eq!(report(Some(&wrong), "Accepted"), ConditionStatus::False);
+        assert_eq!(report(Some(&wrong), "Progressing"), ConditionStatus::False);
+        assert_eq!(report(Some(&full), "Accepted"), ConditionStatus::True);
+        assert_eq!(report(Some(&full), "Progressing"), ConditionStatus::False);
+        assert_eq!(report(None, "Progressing"), ConditionStatus::True);
     }
 }

@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join_all};
 use ulid::Ulid;
 
 use super::route::Channel;
-use super::{ASK_GIVE_UP, Asked, CALL_TIMEOUT, CallError, QueueClient};
+use super::{AttemptError, CALL_TIMEOUT, CallError, QueueClient, REQUEST_DEADLINE};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::admin_client::AdminClient as Stub;
 use crate::v1::{
@@ -47,11 +47,11 @@ pub struct Summary {
 
 /// How much of a [`Summary`] was counted before its time ran out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Counted {
+pub enum SummaryCompleteness {
     /// All numbers are lower bounds. Only a tenant gets this: its numbers take a scan of the items.
     Part,
     /// The totals are exact, but destinations are missing or too low.
-    Totals,
+    TotalsOnly,
     /// Everything is exact.
     All,
 }
@@ -70,18 +70,18 @@ impl AdminClient {
     }
 
     async fn shards(&self) -> Result<u32, CallError> {
-        Ok(self.client.ready(ASK_GIVE_UP).await?.shards())
+        Ok(self.client.ready(REQUEST_DEADLINE).await?.shards())
     }
 
     /// How one node is, by its client address.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, CallError> {
         let ask = |channel| async move { stub(channel).status(StatusRequest {}).await };
         self.client
-            .ask_node(address, ask)
+            .call_node(address, ask)
             .await
-            .map_err(|asked| match asked {
-                Asked::Never(error) => error,
-                Asked::Again(last) => CallError::GaveUp {
+            .map_err(|failure| match failure {
+                AttemptError::Never(error) => error,
+                AttemptError::Retryable(last) => CallError::GaveUp {
                     seconds: CALL_TIMEOUT.as_secs(),
                     last,
                 },
@@ -89,10 +89,10 @@ impl AdminClient {
     }
 
     /// Why a node, or the gateway before it, refuses this caller even a look at queued mail.
-    pub async fn refusal(&self, address: &str) -> Option<CallError> {
+    pub async fn access_error(&self, address: &str) -> Option<CallError> {
         let ask = |channel| async move { stub(channel).show(ShowRequest::default()).await };
-        match self.client.ask_node(address, ask).await {
-            Err(Asked::Never(error)) => Some(error),
+        match self.client.call_node(address, ask).await {
+            Err(AttemptError::Never(error)) => Some(error),
             _ => None,
         }
     }
@@ -108,11 +108,11 @@ impl AdminClient {
                 false => view.nodes().values().cloned().collect(),
             }
         };
-        let asked = addresses.into_iter().map(|address| async move {
+        let calls = addresses.into_iter().map(|address| async move {
             let status = self.status(&address).await;
             (address, status)
         });
-        join_all(asked).await
+        join_all(calls).await
     }
 
     /// The numbers of the queue, with the `limit` fullest destinations (0: all). Which are the fullest shows only when
@@ -127,7 +127,7 @@ impl AdminClient {
         &self,
         limit: Option<usize>,
         budget: Duration,
-    ) -> Result<(Summary, Counted), CallError> {
+    ) -> Result<(Summary, SummaryCompleteness), CallError> {
         self.count(limit, Some(Instant::now() + budget)).await
     }
 
@@ -154,11 +154,11 @@ impl AdminClient {
         &self,
         limit: Option<usize>,
         deadline: Option<Instant>,
-    ) -> Result<(Summary, Counted), CallError> {
+    ) -> Result<(Summary, SummaryCompleteness), CallError> {
         let shards = self.shards().await?;
-        let parts = (0..shards).map(|shard| self.summary_of(shard, limit.is_none(), deadline));
+        let parts = (0..shards).map(|shard| self.shard_summary(shard, limit.is_none(), deadline));
         let parts = try_join_all(parts).await?;
-        let mut counted = Counted::All;
+        let mut counted = SummaryCompleteness::All;
         let mut sum = Summary::default();
         let mut destinations: BTreeMap<String, DestinationSummary> = BTreeMap::new();
         for (part, of_shard) in parts {
@@ -193,12 +193,12 @@ impl AdminClient {
 
     /// One shard's numbers. Each page is of its own moment; the totals are those of the first,
     /// unless the pages are partial.
-    async fn summary_of(
+    async fn shard_summary(
         &self,
         shard: u32,
         only_totals: bool,
         deadline: Option<Instant>,
-    ) -> Result<(SummaryResponse, Counted), CallError> {
+    ) -> Result<(SummaryResponse, SummaryCompleteness), CallError> {
         // A limit of 0 asks for a full page.
         let limit = u32::from(only_totals);
         let mut all = self.summary_page(shard, "", limit).await?;
@@ -207,10 +207,10 @@ impl AdminClient {
         while !all.next.is_empty() && all.next != from {
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if !all.partial && (is_late || only_totals) {
-                return Ok((all, Counted::Totals));
+                return Ok((all, SummaryCompleteness::TotalsOnly));
             }
             if is_late {
-                return Ok((all, Counted::Part));
+                return Ok((all, SummaryCompleteness::Part));
             }
             from = std::mem::take(&mut all.next);
             let page = self.summary_page(shard, &from, limit).await?;
@@ -223,7 +223,7 @@ impl AdminClient {
             all.destinations.extend(page.destinations);
             all.next = page.next;
         }
-        Ok((all, Counted::All))
+        Ok((all, SummaryCompleteness::All))
     }
 
     async fn summary_page(
@@ -241,7 +241,7 @@ impl AdminClient {
             async move { stub(channel).summary(request).await }
         };
         self.client
-            .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
             .await
     }
 
@@ -254,7 +254,7 @@ impl AdminClient {
         let shards = match ulid(&filter.message) {
             // A message lives in one shard.
             Some(message) => {
-                let shard = self.client.ready(ASK_GIVE_UP).await?.shard_of(message);
+                let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
                 shard..shard + 1
             }
             None => 0..self.shards().await?,
@@ -300,13 +300,13 @@ impl AdminClient {
             async move { stub(channel).list(request).await }
         };
         self.client
-            .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
             .await
     }
 
     /// All about one message.
     pub async fn show(&self, message: Ulid) -> Result<ShowResponse, CallError> {
-        let shard = self.client.ready(ASK_GIVE_UP).await?.shard_of(message);
+        let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
         let ask = |channel| async move {
             stub(channel)
                 .show(ShowRequest {
@@ -316,7 +316,7 @@ impl AdminClient {
                 .await
         };
         self.client
-            .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
             .await
     }
 
@@ -329,7 +329,7 @@ impl AdminClient {
         actor: &str,
         reason: &str,
     ) -> Result<ActResponse, CallError> {
-        let view = self.client.ready(ASK_GIVE_UP).await?;
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
         let mut sum = ActResponse::default();
         let mut by_shard: BTreeMap<u32, Vec<ItemRef>> = BTreeMap::new();
         for item in items {
@@ -360,7 +360,7 @@ impl AdminClient {
             };
             let done = self
                 .client
-                .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
+                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
                 .await?;
             sum.done += done.done;
             sum.marked += done.marked;

@@ -5,10 +5,10 @@ use std::time::Instant;
 use futures::StreamExt;
 use prost::Message;
 
-use super::Opened;
-use super::lane::{Frames, Kind, Lane};
+use super::OpenStreamResult;
+use super::lane::{Frames, Lane, LaneKind};
 use super::route::Link;
-use super::{AppendTries, Node, QueueClient};
+use super::{AppendRetryState, Node, QueueClient};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::append_request::What;
 use crate::v1::queue_client::QueueClient as Stub;
@@ -33,31 +33,31 @@ pub enum AppendResult {
     UploadGone,
     /// The request breaks the protocol; the text says how.
     Invalid(String),
-    /// No outcome within [`super::GIVE_UP`].
+    /// No outcome within [`super::APPEND_DEADLINE`].
     GaveUp {
         /// A try was written and never answered, so the message may be queued: no reply may be given to the client.
         unknown: bool,
     },
 }
 
-pub(super) async fn append(client: &QueueClient, shard: u32, what: What) -> AppendResult {
-    let deadline = Instant::now() + client.inner.give_up;
-    let mut append = AppendTries::new(shard, Some(deadline));
+pub(super) async fn append(client: &QueueClient, shard: u32, operation: What) -> AppendResult {
+    let deadline = Instant::now() + client.inner.retry_timeout;
+    let mut append = AppendRetryState::new(shard, Some(deadline));
     loop {
         if let Ok(node) = client.inner.nodes.get(&client.target(&mut append.tries)) {
             // A body is `Bytes`: this copies only the envelope.
             let request = AppendRequest {
                 request: 0,
                 shard,
-                what: Some(what.clone()),
+                what: Some(operation.clone()),
             };
-            let reply = node.appends(client).ask(request, Some(deadline)).await;
-            if let Some(result) = append.judge(reply) {
+            let reply = node.appends(client).request(request, Some(deadline)).await;
+            if let Some(result) = append.handle_reply(reply) {
                 return result;
             }
         }
-        if !client.again(&mut append.tries).await {
-            return append.given_up();
+        if !client.wait_for_retry(&mut append.tries).await {
+            return append.timeout_result();
         }
     }
 }
@@ -72,7 +72,7 @@ impl Node {
 /// The lane of appends.
 pub(crate) struct Appends;
 
-impl Kind for Appends {
+impl LaneKind for Appends {
     type Request = AppendRequest;
     type Frame = AppendFrame;
     type Answer = AppendAnswer;
@@ -83,7 +83,7 @@ impl Kind for Appends {
     /// As one chunk of a large body.
     const BYTES_MAX: usize = 1024 * 1024;
 
-    fn weight(request: &AppendRequest) -> usize {
+    fn wire_size(request: &AppendRequest) -> usize {
         match &request.what {
             Some(What::Append(append)) => {
                 append.body.len() + append.facts.as_ref().map_or(0, Message::encoded_len)
@@ -105,7 +105,7 @@ impl Kind for Appends {
         AppendFrame { requests }
     }
 
-    async fn open(link: Link, frames: Frames<Appends>) -> Opened<AppendAnswers> {
+    async fn open(link: Link, frames: Frames<Appends>) -> OpenStreamResult<AppendAnswers> {
         if let Some((node, role)) = link.local() {
             return node.append(role, frames.map(Ok).boxed());
         }

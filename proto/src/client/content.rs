@@ -5,7 +5,7 @@ use tonic::{Code, Status};
 use ulid::Ulid;
 
 use super::admin::stub;
-use super::{ASK_GIVE_UP, CallError, QueueClient};
+use super::{CallError, QueueClient, REQUEST_DEADLINE};
 use crate::ulid_bytes;
 use crate::v1::{ReadContentRequest, ReadContentResponse};
 
@@ -27,7 +27,7 @@ impl QueueClient {
         message: Ulid,
         actor: String,
     ) -> Result<Option<ContentReader>, CallError> {
-        let shard = self.ready(ASK_GIVE_UP).await?.shard_of(message);
+        let shard = self.ready(REQUEST_DEADLINE).await?.shard_of(message);
         let request = ReadContentRequest {
             shard,
             message: ulid_bytes(message),
@@ -59,8 +59,10 @@ impl QueueClient {
                     .map_err(explain_too_old)
             }
         };
-        self.ask_leader(request.shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
-            .await
+        self.call_leader(request.shard, REQUEST_DEADLINE, ask, |r| {
+            r.not_leader.as_ref()
+        })
+        .await
     }
 }
 
@@ -108,7 +110,7 @@ mod tests {
     #[test]
     fn only_a_missing_method_is_blamed_on_the_version() {
         let old = explain_too_old(Status::unimplemented(""));
-        assert!(crate::client::is_final(&old));
+        assert!(crate::client::is_permanent(&old));
         assert!(old.message().contains("upgrade the queue nodes"));
         assert_eq!(
             explain_too_old(Status::unavailable("busy")).message(),

@@ -33,7 +33,9 @@ impl QueueClient {
             }
         };
         let found = self
-            .ask_leader(shard, self.inner.give_up, call, |r| r.not_leader.as_ref())
+            .call_leader(shard, self.inner.retry_timeout, call, |r| {
+                r.not_leader.as_ref()
+            })
             .await?;
         if found.data.is_empty() && length > 0 {
             return Err(CallError::Gone);

@@ -16,13 +16,13 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use super::route::Link;
-use super::{Opened, Reply, TopologyView, explain, is_final};
+use super::{OpenStreamResult, Reply, TopologyView, describe_status, is_permanent};
 
 /// How often requests that nobody waits for any more, or not any longer, are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What differs between the lanes: the types, and the limits of a frame.
-pub(crate) trait Kind: Send + Sync + Sized + 'static {
+pub(crate) trait LaneKind: Send + Sync + Sized + 'static {
     type Request: Send;
     type Frame: Send + 'static;
     type Answer: Send;
@@ -32,39 +32,41 @@ pub(crate) trait Kind: Send + Sync + Sized + 'static {
     const BYTES_MAX: usize;
 
     /// Octets on the wire, about.
-    fn weight(request: &Self::Request) -> usize;
+    fn wire_size(request: &Self::Request) -> usize;
     fn shard(request: &Self::Request) -> u32;
     fn set_id(request: &mut Self::Request, id: u64);
     fn frame(requests: Vec<Self::Request>) -> Self::Frame;
-    fn open(link: Link, frames: Frames<Self>)
-    -> impl Future<Output = Opened<Self::Answers>> + Send;
+    fn open(
+        link: Link,
+        frames: Frames<Self>,
+    ) -> impl Future<Output = OpenStreamResult<Self::Answers>> + Send;
     fn answers(answers: Self::Answers) -> Vec<Self::Answer>;
     fn id(answer: &Self::Answer) -> u64;
 }
 
-struct Queued<K: Kind> {
+struct Queued<K: LaneKind> {
     id: u64,
     request: K::Request,
-    weight: usize,
-    waiting: Waiting<K>,
+    wire_size: usize,
+    waiting: Waiter<K>,
 }
 
-struct Waiting<K: Kind> {
+struct Waiter<K: LaneKind> {
     shard: u32,
     deadline: Option<Instant>,
     done: oneshot::Sender<Reply<K::Answer>>,
 }
 
-impl<K: Kind> Waiting<K> {
-    fn end(self, reply: Reply<K::Answer>) {
+impl<K: LaneKind> Waiter<K> {
+    fn complete(self, reply: Reply<K::Answer>) {
         // Whoever asked may have gone; that is its right.
         let _ = self.done.send(reply);
     }
 }
 
-struct State<K: Kind> {
+struct LaneState<K: LaneKind> {
     queue: VecDeque<Queued<K>>,
-    written: HashMap<u64, Waiting<K>>,
+    written: HashMap<u64, Waiter<K>>,
     last_id: u64,
     /// Counts streams; a frame source of an earlier one ends.
     stream: u64,
@@ -72,33 +74,33 @@ struct State<K: Kind> {
     source: Option<Waker>,
 }
 
-struct Shared<K: Kind> {
-    state: Mutex<State<K>>,
+struct Shared<K: LaneKind> {
+    state: Mutex<LaneState<K>>,
     work: Notify,
 }
 
-impl<K: Kind> Shared<K> {
-    fn lock(&self) -> MutexGuard<'_, State<K>> {
+impl<K: LaneKind> Shared<K> {
+    fn lock(&self) -> MutexGuard<'_, LaneState<K>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The stream of one kind to one node; connects when there is something to say.
-pub(crate) struct Lane<K: Kind> {
+pub(crate) struct Lane<K: LaneKind> {
     shared: Arc<Shared<K>>,
     task: AbortHandle,
 }
 
-impl<K: Kind> Drop for Lane<K> {
+impl<K: LaneKind> Drop for Lane<K> {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl<K: Kind> Lane<K> {
+impl<K: LaneKind> Lane<K> {
     pub(crate) fn new(link: Link, view: watch::Receiver<Arc<TopologyView>>) -> Lane<K> {
         let shared = Arc::new(Shared {
-            state: Mutex::new(State {
+            state: Mutex::new(LaneState {
                 queue: VecDeque::new(),
                 written: HashMap::new(),
                 last_id: 0,
@@ -108,11 +110,11 @@ impl<K: Kind> Lane<K> {
             }),
             work: Notify::new(),
         });
-        let run = Run {
+        let run = LaneTask {
             link,
             view,
             shared: shared.clone(),
-            said: String::new(),
+            last_logged_reason: String::new(),
         };
         Lane {
             shared,
@@ -121,14 +123,14 @@ impl<K: Kind> Lane<K> {
     }
 
     /// Asks, and waits for what becomes of it.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         mut request: K::Request,
         deadline: Option<Instant>,
     ) -> Reply<K::Answer> {
         let (done, answer) = oneshot::channel();
-        let weight = K::weight(&request);
-        let waiting = Waiting {
+        let weight = K::wire_size(&request);
+        let waiting = Waiter {
             shard: K::shard(&request),
             deadline,
             done,
@@ -141,7 +143,7 @@ impl<K: Kind> Lane<K> {
             state.queue.push_back(Queued {
                 id,
                 request,
-                weight,
+                wire_size: weight,
                 waiting,
             });
             if !state.open {
@@ -158,12 +160,12 @@ impl<K: Kind> Lane<K> {
 }
 
 /// What a stream takes its frames from.
-pub(crate) struct Frames<K: Kind> {
+pub(crate) struct Frames<K: LaneKind> {
     shared: Arc<Shared<K>>,
     stream: u64,
 }
 
-impl<K: Kind> Stream for Frames<K> {
+impl<K: LaneKind> Stream for Frames<K> {
     type Item = K::Frame;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<K::Frame>> {
@@ -178,7 +180,7 @@ impl<K: Kind> Stream for Frames<K> {
                 state.queue.pop_front();
                 continue;
             }
-            bytes += next.weight;
+            bytes += next.wire_size;
             if !requests.is_empty() && bytes > K::BYTES_MAX || requests.len() == K::REQUESTS_MAX {
                 break;
             }
@@ -202,21 +204,21 @@ impl<K: Kind> Stream for Frames<K> {
 }
 
 /// The task behind a lane.
-struct Run<K: Kind> {
+struct LaneTask<K: LaneKind> {
     link: Link,
     view: watch::Receiver<Arc<TopologyView>>,
     shared: Arc<Shared<K>>,
-    said: String,
+    last_logged_reason: String,
 }
 
-impl<K: Kind> Run<K> {
+impl<K: LaneKind> LaneTask<K> {
     async fn run(mut self) {
         loop {
             while self.shared.lock().queue.is_empty() {
                 self.shared.work.notified().await;
             }
-            let why = self.one_stream().await;
-            if why != self.said {
+            let why = self.run_stream().await;
+            if why != self.last_logged_reason {
                 // Whether the queue can be reached is told by who follows it.
                 tracing::debug!(
                     address = self.link.address,
@@ -224,13 +226,13 @@ impl<K: Kind> Run<K> {
                     reason = why,
                     "lost the stream to a queue node"
                 );
-                self.said = why;
+                self.last_logged_reason = why;
             }
         }
     }
 
     /// Opens a stream and serves it until it ends; returns why it did.
-    async fn one_stream(&mut self) -> String {
+    async fn run_stream(&mut self) -> String {
         let stream = {
             let mut state = self.shared.lock();
             state.stream += 1;
@@ -256,44 +258,44 @@ impl<K: Kind> Run<K> {
             Ok(answers) => answers,
             Err(status) => {
                 // With these codes the service was never entered, whatever was sent after the headers.
-                close(&self.shared, is_final(&status), true);
-                return explain(&status);
+                close(&self.shared, is_permanent(&status), true);
+                return describe_status(&status);
             }
         };
-        self.said.clear();
-        let why = loop {
+        self.last_logged_reason.clear();
+        let reason = loop {
             tokio::select! {
                 answer = answers.next() => match answer {
-                    Some(Ok(answers)) => settle_all(&self.shared, K::answers(answers)),
+                    Some(Ok(answers)) => dispatch_responses(&self.shared, K::answers(answers)),
                     None => break "it ended the stream".to_owned(),
-                    Some(Err(status)) => break explain(&status),
+                    Some(Err(status)) => break describe_status(&status),
                 },
                 _ = sweep.tick() => sweep_expired(&self.shared, Instant::now()),
                 Ok(()) = self.view.changed() => {
                     let now = self.view.borrow_and_update().clone();
-                    give_back_moved(&self.shared, &self.link.address, &before, &now);
+                    fail_moved_requests(&self.shared, &self.link.address, &before, &now);
                     before = now;
                 }
             }
         };
         // What was not written stays in the queue for the next stream.
         close(&self.shared, false, false);
-        why
+        reason
     }
 }
 
-fn settle_all<K: Kind>(shared: &Shared<K>, answers: Vec<K::Answer>) {
+fn dispatch_responses<K: LaneKind>(shared: &Shared<K>, answers: Vec<K::Answer>) {
     let mut state = shared.lock();
     for answer in answers {
         // An id that is not there was expired or given back; the answer comes too late.
         if let Some(waiting) = state.written.remove(&K::id(&answer)) {
-            waiting.end(Reply::Answer(answer));
+            waiting.complete(Reply::Answer(answer));
         }
     }
 }
 
-/// Ends the stream. `unheard`: not even what was written was looked at. `queue_too`: there is no connection.
-fn close<K: Kind>(shared: &Shared<K>, unheard: bool, queue_too: bool) {
+/// Ends the stream. `unprocessed`: not even what was written was looked at. `fail_queued`: there is no connection.
+fn close<K: LaneKind>(shared: &Shared<K>, unprocessed: bool, fail_queued: bool) {
     let mut state = shared.lock();
     state.open = false;
     if let Some(source) = state.source.take() {
@@ -301,22 +303,22 @@ fn close<K: Kind>(shared: &Shared<K>, unheard: bool, queue_too: bool) {
         source.wake();
     }
     for (_, waiting) in state.written.drain() {
-        waiting.end(if unheard {
+        waiting.complete(if unprocessed {
             Reply::NotWritten
         } else {
             Reply::Unknown
         });
     }
-    if queue_too {
+    if fail_queued {
         for queued in state.queue.drain(..) {
-            queued.waiting.end(Reply::NotWritten);
+            queued.waiting.complete(Reply::NotWritten);
         }
     }
 }
 
 /// One sweep in place of a timer for each request.
-fn sweep_expired<K: Kind>(shared: &Shared<K>, now: Instant) {
-    end_where(shared, |waiting| {
+fn sweep_expired<K: LaneKind>(shared: &Shared<K>, now: Instant) {
+    complete_where(shared, |waiting| {
         let expired = waiting.deadline.is_some_and(|deadline| deadline <= now);
         (expired || waiting.done.is_closed()).then_some(|written| Reply::Expired { written })
     });
@@ -324,7 +326,7 @@ fn sweep_expired<K: Kind>(shared: &Shared<K>, now: Instant) {
 
 /// Requests to a shard that this node no longer leads need not wait until its connection is found dead: the id
 /// makes a second try at the new leader safe.
-fn give_back_moved<K: Kind>(
+fn fail_moved_requests<K: LaneKind>(
     shared: &Shared<K>,
     address: &str,
     before: &TopologyView,
@@ -334,7 +336,7 @@ fn give_back_moved<K: Kind>(
         let leader = now.known_leader(shard);
         leader != before.known_leader(shard) && leader.is_some_and(|leader| leader != address)
     };
-    end_where(shared, |waiting| {
+    complete_where(shared, |waiting| {
         moved(waiting.shard).then_some(|written| {
             if written {
                 Reply::Unknown
@@ -345,28 +347,28 @@ fn give_back_moved<K: Kind>(
     });
 }
 
-/// Ends the requests for which `how` has a reply; the reply is told whether the request was written.
-fn end_where<K: Kind, R>(shared: &Shared<K>, how: impl Fn(&Waiting<K>) -> Option<R>)
+/// Ends the requests for which `reply_for` has a reply; the reply is told whether the request was written.
+fn complete_where<K: LaneKind, R>(shared: &Shared<K>, reply_for: impl Fn(&Waiter<K>) -> Option<R>)
 where
     R: Fn(bool) -> Reply<K::Answer>,
 {
     let mut state = shared.lock();
     for (_, waiting) in state
         .written
-        .extract_if(|_, waiting| how(waiting).is_some())
+        .extract_if(|_, waiting| reply_for(waiting).is_some())
     {
-        if let Some(reply) = how(&waiting) {
-            waiting.end(reply(true));
+        if let Some(reply) = reply_for(&waiting) {
+            waiting.complete(reply(true));
         }
     }
     if state
         .queue
         .iter()
-        .any(|queued| how(&queued.waiting).is_some())
+        .any(|queued| reply_for(&queued.waiting).is_some())
     {
         for queued in std::mem::take(&mut state.queue) {
-            match how(&queued.waiting) {
-                Some(reply) => queued.waiting.end(reply(false)),
+            match reply_for(&queued.waiting) {
+                Some(reply) => queued.waiting.complete(reply(false)),
                 None => state.queue.push_back(queued),
             }
         }

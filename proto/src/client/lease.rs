@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::route::Link;
-use super::{CALL_TIMEOUT, FrameStream, Opened, QueueClient};
+use super::{CALL_TIMEOUT, FrameStream, OpenStreamResult, QueueClient};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{LeaseEvent, LeaseEvents, LeaseFrame, LeaseHello, LeaseRequest, lease_request};
@@ -33,17 +33,17 @@ impl QueueClient {
             .nodes
             .get(address)
             .map_err(Status::invalid_argument)?;
-        let (ask, requests) = mpsc::channel(REQUESTS_WAITING_MAX);
+        let (sender, requests) = mpsc::channel(REQUESTS_WAITING_MAX);
         let what = Some(lease_request::What::Hello(hello));
         // The first of REQUESTS_WAITING_MAX places, and the receiver is in scope.
-        let _ = ask.try_send(LeaseRequest { what });
+        let _ = sender.try_send(LeaseRequest { what });
         let frames = open(&node.link, Requests { requests }).await?;
         let events = VecDeque::new();
-        Ok((ask, LeaseStream { frames, events }))
+        Ok((sender, LeaseStream { frames, events }))
     }
 }
 
-async fn open(link: &Link, requests: Requests) -> Opened<LeaseEvents> {
+async fn open(link: &Link, requests: Requests) -> OpenStreamResult<LeaseEvents> {
     if let Some((node, role)) = link.local() {
         return node.lease(role, requests.map(Ok).boxed());
     }

@@ -14,16 +14,25 @@ use crate::v1::{AppendAnswers, AppendFrame, LeaseEvents, LeaseFrame, SettleAnswe
 pub type FrameStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The answers of a stream, or why it was not opened.
-pub type Opened<T> = Result<FrameStream<T>, Status>;
+pub type OpenStreamResult<T> = Result<FrameStream<T>, Status>;
 
 /// The streams of the service Queue that carry mail. Each checks the role of its caller, as over gRPC.
 pub trait LocalNode: Send + Sync {
     /// Opens an Append stream.
-    fn append(&self, caller: Role, frames: FrameStream<AppendFrame>) -> Opened<AppendAnswers>;
+    fn append(
+        &self,
+        caller: Role,
+        frames: FrameStream<AppendFrame>,
+    ) -> OpenStreamResult<AppendAnswers>;
     /// Opens a Lease stream.
-    fn lease(&self, caller: Role, frames: FrameStream<LeaseFrame>) -> Opened<LeaseEvents>;
+    fn lease(&self, caller: Role, frames: FrameStream<LeaseFrame>)
+    -> OpenStreamResult<LeaseEvents>;
     /// Opens a Settle stream.
-    fn settle(&self, caller: Role, frames: FrameStream<SettleFrame>) -> Opened<SettleAnswers>;
+    fn settle(
+        &self,
+        caller: Role,
+        frames: FrameStream<SettleFrame>,
+    ) -> OpenStreamResult<SettleAnswers>;
 }
 
 /// The open queue nodes of a process, by client address. Clones share them.

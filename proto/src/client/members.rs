@@ -12,7 +12,7 @@ impl AdminClient {
     pub async fn members(&self) -> Result<MembersResponse, CallError> {
         let ask = |channel| async move { Stub::new(channel).members(MembersRequest {}).await };
         self.client()
-            .ask_control(ask, |answer| answer.not_leader.as_ref())
+            .call_control_leader(ask, |answer| answer.not_leader.as_ref())
             .await
     }
 
@@ -22,7 +22,7 @@ impl AdminClient {
             let add = add.clone();
             async move { Stub::new(channel).add_node(add).await }
         };
-        done(self.client().ask_control(ask, redirect).await?)
+        into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
     /// Lets a node go: its replicas move first.
@@ -32,7 +32,7 @@ impl AdminClient {
                 .remove_node(RemoveNodeRequest { node })
                 .await
         };
-        done(self.client().ask_control(ask, redirect).await?)
+        into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
     /// Lets others lead what a node leads, until its process starts anew or for ten minutes.
@@ -42,7 +42,7 @@ impl AdminClient {
                 .move_leaders(MoveLeadersRequest { node })
                 .await
         };
-        done(self.client().ask_control(ask, redirect).await?)
+        into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
     /// Gives every group so many copies (1, 3 or 5), one by one.
@@ -53,7 +53,7 @@ impl AdminClient {
             };
             Stub::new(channel).set_replication_factor(request).await
         };
-        done(self.client().ask_control(ask, redirect).await?)
+        into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
     /// Asks how it stands with a new stored format, or says what is to become of it.
@@ -62,7 +62,7 @@ impl AdminClient {
             let action = action.into();
             Stub::new(channel).upgrade(UpgradeRequest { action }).await
         };
-        done(self.client().ask_control(ask, redirect).await?)
+        into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 }
 
@@ -70,7 +70,7 @@ fn redirect(answer: &ChangeMembersResponse) -> Option<&NotLeader> {
     answer.not_leader.as_ref()
 }
 
-fn done(answer: ChangeMembersResponse) -> Result<String, CallError> {
+fn into_result(answer: ChangeMembersResponse) -> Result<String, CallError> {
     match answer.refusal.is_empty() {
         true => Ok(answer.done),
         false => Err(CallError::Declined {

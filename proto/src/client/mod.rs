@@ -5,7 +5,7 @@
 //!
 //! # Diagnostics
 //! A node that cannot be reached or that refuses is logged once for each new reason; callers go on trying until
-//! [`GIVE_UP`]. Dropping a future cancels the call: a request that was written may still take effect.
+//! [`APPEND_DEADLINE`]. Dropping a future cancels the call: a request that was written may still take effect.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -19,7 +19,7 @@ use tonic::Status;
 use ulid::Ulid;
 
 use crate::Role;
-use crate::tls::{NodeTls, causes};
+use crate::tls::{NodeTls, format_error_chain};
 use crate::v1::{NotLeader, append_request};
 
 mod admin;
@@ -42,27 +42,27 @@ mod tries;
 mod upgrade;
 mod waiting;
 
-pub use admin::{AdminClient, Counted, Summary};
+pub use admin::{AdminClient, Summary, SummaryCompleteness};
 pub use append::AppendResult;
 pub use config::{
-    ConfigClient, ConfigNews, ConfigStream, ConfigView, DOMAIN_SUPPRESSION_SINCE, FEATURE_LEVEL,
+    ConfigClient, ConfigStream, ConfigUpdate, ConfigView, DOMAIN_SUPPRESSION_SINCE, FEATURE_LEVEL,
     OutdatedNode, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutChange, PutError,
 };
 pub use content::ContentReader;
 pub use history::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient, Page};
 pub use lease::LeaseStream;
-pub use local::{FrameStream, LocalNode, LocalNodes, Opened, Registration};
+pub use local::{FrameStream, LocalNode, LocalNodes, OpenStreamResult, Registration};
 pub use records::{
     KeyChanges, KeyWatch, RECORD_GETS_MAX, RECORD_KEY_MAX, RECORD_VALUE_MAX,
-    RECORD_WRITE_OCTETS_MAX, RECORD_WRITES_MAX, RECORDS_SINCE, RecordsClient, Written,
+    RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE, RecordsClient, WriteOutcome,
 };
 pub use route::{Gateway, InvalidToken};
 pub use settle::SettleOutcome;
 pub use topology::TopologyView;
 use tries::RETRY_PAUSE;
-pub use tries::{AppendTries, Pause, Reply, Tries};
+pub use tries::{AppendRetryState, Reply, RetryDelay, RetryState};
 pub use upgrade::{STATE_MACHINE, state_machine};
-pub use waiting::FormerDomain;
+pub use waiting::RemovedDomain;
 
 use append::Appends;
 use lane::Lane;
@@ -71,9 +71,9 @@ use settle::Settles;
 
 /// An append is given up after this long: a client of ours waits 10 min for our reply to its final dot (RFC 5321
 /// section 4.5.3.2.6), and a cluster without a leader for two minutes needs a person.
-pub const GIVE_UP: Duration = Duration::from_secs(120);
+pub const APPEND_DEADLINE: Duration = Duration::from_secs(120);
 /// A person at a command line waits this long for a shard's leader.
-const ASK_GIVE_UP: Duration = Duration::from_secs(15);
+const REQUEST_DEADLINE: Duration = Duration::from_secs(15);
 /// One unary call; a node that says nothing for this long is not asked again at once.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -131,17 +131,17 @@ pub struct QueueClient {
 }
 
 struct Inner {
-    nodes: Arc<Nodes>,
+    nodes: Arc<ConnectionPool>,
     view: watch::Receiver<Arc<TopologyView>>,
-    elsewhere: Arc<Notify>,
-    give_up: Duration,
-    follower: AbortHandle,
+    switch_topology_node: Arc<Notify>,
+    retry_timeout: Duration,
+    topology_watcher: AbortHandle,
     edges: AtomicU32,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.follower.abort();
+        self.topology_watcher.abort();
     }
 }
 
@@ -166,7 +166,7 @@ impl From<ClientConfig> for Settings {
 }
 
 /// The connections: one HTTP/2 channel for each address, whatever is asked over it.
-pub(crate) struct Nodes {
+pub(crate) struct ConnectionPool {
     config: Settings,
     by_address: Mutex<HashMap<String, Arc<Node>>>,
 }
@@ -178,7 +178,7 @@ pub(crate) struct Node {
     settles: OnceLock<Lane<Settles>>,
 }
 
-impl Nodes {
+impl ConnectionPool {
     fn get(&self, address: &str) -> Result<Arc<Node>, String> {
         let mut nodes = self
             .by_address
@@ -217,31 +217,31 @@ impl Nodes {
 impl QueueClient {
     /// Starts to follow the queue's topology. Must be called inside a tokio runtime.
     pub fn new(config: ClientConfig) -> QueueClient {
-        QueueClient::giving_up_after(config, GIVE_UP)
+        QueueClient::with_append_deadline(config, APPEND_DEADLINE)
     }
 
     /// [`QueueClient::new`] in a process that runs queue nodes itself.
-    pub fn beside(config: ClientConfig, nodes: LocalNodes) -> QueueClient {
+    pub fn with_local_nodes(config: ClientConfig, nodes: LocalNodes) -> QueueClient {
         let local = Some((nodes, config.tls.identity().role));
         let settings = Settings::from(config);
-        QueueClient::start(Settings { local, ..settings }, GIVE_UP)
+        QueueClient::start(Settings { local, ..settings }, APPEND_DEADLINE)
     }
 
-    /// [`QueueClient::new`] with another [`GIVE_UP`], for tests.
-    pub fn giving_up_after(config: ClientConfig, give_up: Duration) -> QueueClient {
-        QueueClient::start(config.into(), give_up)
+    /// [`QueueClient::new`] with another [`APPEND_DEADLINE`], for tests.
+    pub fn with_append_deadline(config: ClientConfig, retry_timeout: Duration) -> QueueClient {
+        QueueClient::start(config.into(), retry_timeout)
     }
 
     /// A client that calls through the operator's gateway. It reports a missing right as
     /// [`CallError::Forbidden`], and other refusals as [`CallError::Declined`].
-    pub fn through(gateway: Gateway) -> QueueClient {
+    pub fn via_gateway(gateway: Gateway) -> QueueClient {
         let settings = Settings {
             endpoints: vec![Gateway::ANY_NODE.to_owned()],
             route: Route::Gateway(gateway),
             name: "kubectl".into(),
             local: None,
         };
-        QueueClient::start(settings, GIVE_UP)
+        QueueClient::start(settings, APPEND_DEADLINE)
     }
 
     /// The tenant whose certificate this client presents. `None` for other roles and for a gateway.
@@ -253,22 +253,26 @@ impl QueueClient {
         (identity.role == Role::Tenant).then_some(identity.name)
     }
 
-    fn start(config: Settings, give_up: Duration) -> QueueClient {
-        let nodes = Arc::new(Nodes {
+    fn start(config: Settings, retry_timeout: Duration) -> QueueClient {
+        let nodes = Arc::new(ConnectionPool {
             config,
             by_address: Mutex::default(),
         });
         let (publish, view) = watch::channel(Arc::new(TopologyView::default()));
-        let elsewhere = Arc::new(Notify::new());
-        let follower = tokio::spawn(topology::follow(nodes.clone(), publish, elsewhere.clone()));
-        let follower = follower.abort_handle();
+        let switch_topology_node = Arc::new(Notify::new());
+        let topology_watcher = tokio::spawn(topology::follow(
+            nodes.clone(),
+            publish,
+            switch_topology_node.clone(),
+        ));
+        let topology_watcher = topology_watcher.abort_handle();
         QueueClient {
             inner: Arc::new(Inner {
                 nodes,
                 view,
-                elsewhere,
-                give_up,
-                follower,
+                switch_topology_node,
+                retry_timeout,
+                topology_watcher,
                 edges: AtomicU32::new(0),
             }),
         }
@@ -297,7 +301,7 @@ impl QueueClient {
                     .inner
                     .view
                     .borrow()
-                    .trouble()
+                    .connection_error()
                     .unwrap_or("no queue node answered")
                     .to_owned(),
             }),
@@ -310,7 +314,7 @@ impl QueueClient {
         self.inner.view.borrow().choose_id(now_ms, random)
     }
 
-    /// Appends a message or a chunk of one and waits for the outcome; retries with the same id until [`GIVE_UP`].
+    /// Appends a message or a chunk of one and waits for the outcome; retries with the same id until [`APPEND_DEADLINE`].
     pub async fn append(&self, shard: u32, what: append_request::What) -> AppendResult {
         append::append(self, shard, what).await
     }
@@ -331,50 +335,57 @@ impl QueueClient {
     }
 
     /// Where the next try goes.
-    fn target(&self, tries: &mut Tries) -> String {
+    fn target(&self, tries: &mut RetryState) -> String {
         tries.target(&self.view(), &self.inner.nodes.config.endpoints)
     }
 
     /// Waits until the next try is due; `false` when it is time to give up.
-    async fn again(&self, tries: &mut Tries) -> bool {
-        let pause = tries.again();
-        if pause.elsewhere {
-            self.inner.elsewhere.notify_one();
+    async fn wait_for_retry(&self, tries: &mut RetryState) -> bool {
+        let pause = tries.next_retry();
+        if pause.switch_topology_node {
+            self.inner.switch_topology_node.notify_one();
         }
         if !pause.wait.is_zero() {
             tokio::time::sleep(pause.wait).await;
         }
-        !tries.is_over(Instant::now())
+        !tries.is_expired(Instant::now())
     }
 
     /// Asks one node.
-    async fn ask_node<R, F>(
+    async fn call_node<R, F>(
         &self,
         address: &str,
         call: impl FnOnce(Channel) -> F,
-    ) -> Result<R, Asked>
+    ) -> Result<R, AttemptError>
     where
         F: Future<Output = Result<tonic::Response<R>, Status>>,
     {
-        let node = self.inner.nodes.get(address).map_err(Asked::Again)?;
+        let node = self
+            .inner
+            .nodes
+            .get(address)
+            .map_err(AttemptError::Retryable)?;
         match tokio::time::timeout(CALL_TIMEOUT, call(node.link.channel.clone())).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) if is_final(&status) => {
+            Ok(Err(status)) if is_permanent(&status) => {
                 let error = if matches!(self.inner.nodes.config.route, Route::Gateway(_)) {
                     let text = status.message().to_owned();
                     CallError::Declined { text }
                 } else {
-                    let (address, text) = (address.to_owned(), explain(&status));
+                    let (address, text) = (address.to_owned(), describe_status(&status));
                     CallError::Refused { address, text }
                 };
                 if status.code() == tonic::Code::PermissionDenied {
                     let text = error.to_string();
-                    return Err(Asked::Never(CallError::Forbidden { text }));
+                    return Err(AttemptError::Never(CallError::Forbidden { text }));
                 }
-                Err(Asked::Never(error))
+                Err(AttemptError::Never(error))
             }
-            Ok(Err(status)) => Err(Asked::Again(format!("{address}: {}", explain(&status)))),
-            Err(_) => Err(Asked::Again(format!(
+            Ok(Err(status)) => Err(AttemptError::Retryable(format!(
+                "{address}: {}",
+                describe_status(&status)
+            ))),
+            Err(_) => Err(AttemptError::Retryable(format!(
                 "{address}: no answer for {} s",
                 CALL_TIMEOUT.as_secs()
             ))),
@@ -382,21 +393,21 @@ impl QueueClient {
     }
 
     /// Asks the leader of a shard, whoever that is by then.
-    async fn ask_leader<R, F>(
+    async fn call_leader<R, F>(
         &self,
         shard: u32,
-        give_up: Duration,
+        retry_timeout: Duration,
         call: impl Fn(Channel) -> F,
         redirect: impl Fn(&R) -> Option<&NotLeader>,
     ) -> Result<R, CallError>
     where
         F: Future<Output = Result<tonic::Response<R>, Status>>,
     {
-        let mut tries = Tries::new(shard, Some(Instant::now() + give_up));
+        let mut tries = RetryState::new(shard, Some(Instant::now() + retry_timeout));
         let mut last;
         loop {
             let address = self.target(&mut tries);
-            match self.ask_node(&address, &call).await {
+            match self.call_node(&address, &call).await {
                 Ok(answer) => match redirect(&answer) {
                     None => return Ok(answer),
                     Some(not_leader) => {
@@ -404,12 +415,12 @@ impl QueueClient {
                         tries.hint(&not_leader.leader_address);
                     }
                 },
-                Err(Asked::Never(error)) => return Err(error),
-                Err(Asked::Again(why)) => last = why,
+                Err(AttemptError::Never(error)) => return Err(error),
+                Err(AttemptError::Retryable(reason)) => last = reason,
             }
-            if !self.again(&mut tries).await {
+            if !self.wait_for_retry(&mut tries).await {
                 return Err(CallError::GaveUp {
-                    seconds: give_up.as_secs(),
+                    seconds: retry_timeout.as_secs(),
                     last,
                 });
             }
@@ -418,13 +429,13 @@ impl QueueClient {
 }
 
 /// What one try came to when it gave no answer.
-enum Asked {
-    Again(String),
+enum AttemptError {
+    Retryable(String),
     Never(CallError),
 }
 
 /// Codes with which a node says that it understood and will never do it.
-fn is_final(status: &Status) -> bool {
+fn is_permanent(status: &Status) -> bool {
     use tonic::Code::*;
     matches!(
         status.code(),
@@ -433,9 +444,9 @@ fn is_final(status: &Status) -> bool {
 }
 
 /// A status as a person needs it: the innermost reason, not "transport error".
-pub fn explain(status: &Status) -> String {
+pub fn describe_status(status: &Status) -> String {
     match std::error::Error::source(status) {
-        Some(source) => causes(source),
+        Some(source) => format_error_chain(source),
         None => format!("{} ({:?})", status.message(), status.code()),
     }
 }

@@ -18,7 +18,7 @@ const REPORTS_WAITING_MAX: usize = 64;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl QueueClient {
-    /// Pauses or resumes mail, or only lists the pauses. The caller must look at the answer's `refusal`.
+    /// Pauses or resumes mail, or only lists the pauses. The caller must look at the answer's `access_error`.
     ///
     /// # Errors
     /// Nobody answered, the caller may not ask, or the queue nodes are too old.
@@ -27,7 +27,7 @@ impl QueueClient {
             let request = request.clone();
             async move { stub(channel).pause(request).await.map_err(explain_old_node) }
         };
-        self.ask_control(call, |answer| answer.not_leader.as_ref())
+        self.call_control_leader(call, |answer| answer.not_leader.as_ref())
             .await
     }
 
@@ -35,12 +35,12 @@ impl QueueClient {
     ///
     /// # Errors
     /// Nobody answered, the caller may not ask, or the queue nodes are too old.
-    pub async fn why(&self, request: WhyRequest) -> Result<WhyResponse, CallError> {
+    pub async fn explain_delay(&self, request: WhyRequest) -> Result<WhyResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
             async move { stub(channel).why(request).await.map_err(explain_old_node) }
         };
-        self.ask_control(call, |answer| answer.not_leader.as_ref())
+        self.call_control_leader(call, |answer| answer.not_leader.as_ref())
             .await
     }
 
@@ -73,10 +73,10 @@ impl QueueClient {
         Ok((report, answers.into_inner()))
     }
 
-    /// Where to look for the control group's leader in the try number `turn`: the known leader in even turns, else the next
+    /// Where to look for the control group's leader in the try number `attempt`: the known leader in even turns, else the next
     /// of all nodes.
-    pub fn control_candidate(&self, turn: usize) -> String {
-        self.control_address(turn)
+    pub fn control_candidate(&self, attempt: usize) -> String {
+        self.control_address(attempt)
     }
 }
 
@@ -97,12 +97,12 @@ fn explain_old_node(status: Status) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::is_final;
+    use crate::client::is_permanent;
 
     #[test]
-    fn an_old_node_is_named_as_such_and_not_asked_again() {
+    fn old_node_error_is_explained_and_permanent() {
         let old = explain_old_node(Status::unimplemented(""));
-        assert!(is_final(&old) && old.message().ends_with("upgrade the queue nodes"));
+        assert!(is_permanent(&old) && old.message().ends_with("upgrade the queue nodes"));
         let other = explain_old_node(Status::unavailable("it starts"));
         assert_eq!(other.message(), "it starts");
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use events::Event;
 use tonic::{Code, Response, Status, Streaming};
 
-use super::{ASK_GIVE_UP, CallError, Channel, QueueClient, explain};
+use super::{CallError, Channel, QueueClient, REQUEST_DEADLINE, describe_status};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::records_client::RecordsClient as Stub;
 use crate::v1::{self, WriteRecordsOutcome};
@@ -18,7 +18,7 @@ pub const RECORD_VALUE_MAX: usize = 3_000;
 /// Writes in one call, and likewise events. Mail waits while they are applied.
 pub const RECORD_WRITES_MAX: usize = 1_000;
 /// Octets of all keys and values in one call. With their framing they fit into one log entry.
-pub const RECORD_WRITE_OCTETS_MAX: usize = 192 * 1024;
+pub const RECORD_WRITE_BYTES_MAX: usize = 192 * 1024;
 /// Keys in one Get request. Mail waits while they are looked up; the client splits longer lists.
 pub const RECORD_GETS_MAX: usize = 128;
 
@@ -30,7 +30,7 @@ pub struct RecordsClient {
 
 /// The outcome of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Written {
+pub enum WriteOutcome {
     /// All writes took effect.
     Applied {
         /// The new revision of each written record.
@@ -69,7 +69,7 @@ impl KeyWatch {
                 });
             }
             Ok(None) => "the leader changed, or the watcher fell behind".to_owned(),
-            Err(status) => explain(&status),
+            Err(status) => describe_status(&status),
         };
         let text = format!(
             "the watch on records of shard {} ended: {cause}",
@@ -96,13 +96,13 @@ impl RecordsClient {
 
     /// All shards.
     pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
-        let view = self.client.ready(ASK_GIVE_UP).await?;
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
         Ok((0..view.shards()).collect())
     }
 
     /// The shard for a key, by a hash that is part of the stored format.
     pub async fn shard_for(&self, key: &[u8]) -> Result<u32, CallError> {
-        let view = self.client.ready(ASK_GIVE_UP).await?;
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
         Ok(shard_of(key, view.shards()))
     }
 
@@ -118,7 +118,7 @@ impl RecordsClient {
         shard: u32,
         writes: Vec<v1::RecordWrite>,
         events: Vec<Event>,
-    ) -> Result<Written, CallError> {
+    ) -> Result<WriteOutcome, CallError> {
         let request = v1::WriteRecordsRequest {
             shard,
             writes,
@@ -130,13 +130,13 @@ impl RecordsClient {
         };
         let answer = self
             .client
-            .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
             .await?;
         match answer.outcome() {
-            WriteRecordsOutcome::Applied => Ok(Written::Applied {
+            WriteRecordsOutcome::Applied => Ok(WriteOutcome::Applied {
                 revision: answer.revision,
             }),
-            WriteRecordsOutcome::Conflict => Ok(Written::Conflict),
+            WriteRecordsOutcome::Conflict => Ok(WriteOutcome::Conflict),
             _ => Err(CallError::Declined { text: answer.text }),
         }
     }
@@ -158,7 +158,7 @@ impl RecordsClient {
             };
             let answer = self
                 .client
-                .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
+                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
                 .await?;
             let mut found = answer.records.into_iter().peekable();
             for key in part {
@@ -191,7 +191,7 @@ impl RecordsClient {
             };
             let page = self
                 .client
-                .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref())
+                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
                 .await?;
             left = left.saturating_sub(page.records.len() as u32);
             records.extend(page.records);
@@ -210,7 +210,7 @@ impl RecordsClient {
         };
         let (_, stream) = self
             .client
-            .ask_leader(shard, ASK_GIVE_UP, ask, |r| r.0.as_ref())
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.0.as_ref())
             .await?;
         Ok(KeyWatch { shard, stream })
     }
@@ -244,7 +244,7 @@ fn explain_old_node(status: Status) -> Status {
 }
 
 fn shard_of(key: &[u8], shards: u32) -> u32 {
-    let hash = u128::from_be_bytes(mail::Digest::of(key).0);
+    let hash = u128::from_be_bytes(mail::Digest::compute(key).0);
     (hash % u128::from(shards.max(1))) as u32
 }
 

@@ -3,10 +3,10 @@
 use futures::StreamExt;
 use prost::Message;
 
-use super::Opened;
-use super::lane::{Frames, Kind, Lane};
+use super::OpenStreamResult;
+use super::lane::{Frames, Lane, LaneKind};
 use super::route::Link;
-use super::{Node, QueueClient, Reply, Tries};
+use super::{Node, QueueClient, Reply, RetryState};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{SettleAnswer, SettleAnswers, SettleFrame, SettleRequest};
@@ -26,15 +26,16 @@ impl QueueClient {
     /// Settles an item and waits for the outcome, without giving up: dropping the future is the only cancel.
     /// `request.request` is filled in here.
     pub async fn settle(&self, request: SettleRequest) -> SettleOutcome {
-        let mut tries = Tries::new(request.shard, None);
+        let mut tries = RetryState::new(request.shard, None);
         loop {
             if let Ok(node) = self.inner.nodes.get(&self.target(&mut tries))
-                && let Reply::Answer(answer) = node.settles(self).ask(request.clone(), None).await
-                && let Some(outcome) = tries.settled(&answer)
+                && let Reply::Answer(answer) =
+                    node.settles(self).request(request.clone(), None).await
+                && let Some(outcome) = tries.handle_settle_answer(&answer)
             {
                 return outcome;
             }
-            self.again(&mut tries).await;
+            self.wait_for_retry(&mut tries).await;
         }
     }
 }
@@ -49,7 +50,7 @@ impl Node {
 /// The lane of settles.
 pub(crate) struct Settles;
 
-impl Kind for Settles {
+impl LaneKind for Settles {
     type Request = SettleRequest;
     type Frame = SettleFrame;
     type Answer = SettleAnswer;
@@ -60,7 +61,7 @@ impl Kind for Settles {
     /// The leader's entry takes 64 KiB; a frame may feed several shards.
     const BYTES_MAX: usize = 256 * 1024;
 
-    fn weight(request: &SettleRequest) -> usize {
+    fn wire_size(request: &SettleRequest) -> usize {
         request.encoded_len()
     }
 
@@ -76,7 +77,7 @@ impl Kind for Settles {
         SettleFrame { requests }
     }
 
-    async fn open(link: Link, frames: Frames<Settles>) -> Opened<SettleAnswers> {
+    async fn open(link: Link, frames: Frames<Settles>) -> OpenStreamResult<SettleAnswers> {
         if let Some((node, role)) = link.local() {
             return node.settle(role, frames.map(Ok).boxed());
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use ulid::Ulid;
 
-use super::{CALL_TIMEOUT, Nodes, explain};
+use super::{CALL_TIMEOUT, ConnectionPool, describe_status};
 use crate::outage::Outage;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{Topology, WatchTopologyRequest};
@@ -16,16 +16,16 @@ use crate::v1::{Topology, WatchTopologyRequest};
 /// A time that is further behind the estimate is not just late: the clock was set back.
 const SET_BACK_MIN_MS: u64 = 30_000;
 /// Topology comes at least every 5 s; three times that without any is a dead node.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The first pause after a node that cannot be followed; doubled up to the next, with jitter of a half.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// A cluster that starts is found within this.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A node that was followed for less than this is not left on a caller's wish: callers come in crowds.
 const FOLLOW_MIN: Duration = Duration::from_secs(2);
 
 /// A queue without any node that answers is told after this: one that is started again is back sooner.
-const OUTAGE_NOTABLE: Duration = Duration::from_secs(5);
+const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Who leads a group, as far as known.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct TopologyView {
     leaders: BTreeMap<u32, Leader>,
     nodes: BTreeMap<u64, String>,
     cluster_time: Option<(u64, Instant)>,
-    trouble: Option<String>,
+    connection_error: Option<String>,
     state_machine: u32,
 }
 
@@ -95,8 +95,8 @@ impl TopologyView {
     /// An estimate of cluster time, ms since 1970: what was heard last and the time since. `None` before any leader
     /// has said it. Late by the way of one message, never early.
     pub fn cluster_time_ms(&self, now: Instant) -> Option<u64> {
-        let (ms, heard) = self.cluster_time?;
-        let since = now.saturating_duration_since(heard).as_millis();
+        let (ms, received_at) = self.cluster_time?;
+        let since = now.saturating_duration_since(received_at).as_millis();
         Some(ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX)))
     }
 
@@ -106,8 +106,8 @@ impl TopologyView {
     }
 
     /// Why no node can be followed just now; `None` while one is.
-    pub fn trouble(&self) -> Option<&str> {
-        self.trouble.as_deref()
+    pub fn connection_error(&self) -> Option<&str> {
+        self.connection_error.as_deref()
     }
 
     pub(super) fn has_address(&self, address: &str) -> bool {
@@ -144,13 +144,13 @@ impl TopologyView {
 
     /// Takes in what a node says. The leader of an older term is old news; in the same term a leader once known stays known. That
     /// nobody is known in a later term hides no leader: a candidate may be the only node that ever heard of its term.
-    pub fn merge(&mut self, heard: Topology, now: Instant) {
-        self.cluster_id = heard.cluster_id;
-        self.shards = heard.shards;
-        self.trouble = None;
+    pub fn merge(&mut self, update: Topology, now: Instant) {
+        self.cluster_id = update.cluster_id;
+        self.shards = update.shards;
+        self.connection_error = None;
         // It never goes back; some nodes hear of a new one before others.
-        self.state_machine = self.state_machine.max(heard.state_machine);
-        for group in heard.groups {
+        self.state_machine = self.state_machine.max(update.state_machine);
+        for group in update.groups {
             let new = Leader {
                 term: group.term,
                 node: group.leader_node,
@@ -168,18 +168,19 @@ impl TopologyView {
                 self.leaders.insert(group.group, new);
             }
         }
-        if !heard.nodes.is_empty() {
-            self.nodes = heard
+        if !update.nodes.is_empty() {
+            self.nodes = update
                 .nodes
                 .into_iter()
                 .map(|n| (n.node, n.client_address))
                 .collect();
         }
-        if heard.cluster_time_ms > 0 {
+        if update.cluster_time_ms > 0 {
             // Nodes differ slightly, so the estimate goes back only when their clocks were set back.
             let before = self.cluster_time_ms(now).unwrap_or(0);
-            let ms = heard.cluster_time_ms;
-            let was_set_back = heard.time_is_current && before.saturating_sub(ms) > SET_BACK_MIN_MS;
+            let ms = update.cluster_time_ms;
+            let was_set_back =
+                update.time_is_current && before.saturating_sub(ms) > SET_BACK_MIN_MS;
             self.cluster_time = Some((if was_set_back { ms } else { ms.max(before) }, now));
         }
     }
@@ -188,9 +189,9 @@ impl TopologyView {
 /// The nodes that are followed now. Two at a time, so that one that hangs, which nobody can tell from one that has
 /// nothing to say for six seconds, does not keep the others' elections from this client.
 #[derive(Default)]
-struct Followed(Mutex<BTreeSet<String>>);
+struct WatchedNodes(Mutex<BTreeSet<String>>);
 
-impl Followed {
+impl WatchedNodes {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -218,26 +219,26 @@ impl Followed {
 
 /// Follows the topology at two nodes as long as the client lives, and at others when one cannot be followed.
 pub(super) async fn follow(
-    nodes: Arc<Nodes>,
+    nodes: Arc<ConnectionPool>,
     publish: watch::Sender<Arc<TopologyView>>,
-    elsewhere: Arc<Notify>,
+    switch_node: Arc<Notify>,
 ) {
-    let (followed, outage) = (Followed::default(), Outage::new(OUTAGE_NOTABLE));
+    let (followed, outage) = (WatchedNodes::default(), Outage::new(OUTAGE_LOG_THRESHOLD));
     let turn: usize = rand::random_range(0..usize::MAX / 2);
-    let follower = |turn| follow_in_turn(&nodes, &publish, &elsewhere, &followed, &outage, turn);
+    let follower = |turn| follow_in_turn(&nodes, &publish, &switch_node, &followed, &outage, turn);
     tokio::join!(follower(turn), follower(turn + 1));
 }
 
 /// Follows one node after another.
 async fn follow_in_turn(
-    nodes: &Nodes,
+    nodes: &ConnectionPool,
     publish: &watch::Sender<Arc<TopologyView>>,
-    elsewhere: &Notify,
-    followed: &Followed,
+    switch_node: &Notify,
+    followed: &WatchedNodes,
     outage: &Outage,
     mut turn: usize,
 ) {
-    let mut pause = PAUSE_MIN;
+    let mut pause = BACKOFF_MIN;
     loop {
         let addresses = publish.borrow().addresses(&nodes.config.endpoints);
         if addresses.is_empty() {
@@ -248,49 +249,49 @@ async fn follow_in_turn(
         }
         let Some(address) = followed.choose(&addresses, turn) else {
             // The other one follows the only node that there is.
-            tokio::time::sleep(PAUSE_MAX).await;
+            tokio::time::sleep(BACKOFF_MAX).await;
             continue;
         };
         let started = Instant::now();
-        let why = follow_one(nodes, &address, publish, elsewhere, outage).await;
-        let nobody = followed.leave(&address);
+        let why = follow_one(nodes, &address, publish, switch_node, outage).await;
+        let none_watched = followed.leave(&address);
         if started.elapsed() > FOLLOW_MIN {
-            pause = PAUSE_MIN;
+            pause = BACKOFF_MIN;
         }
         let why = format!("{address}: {why}");
         tracing::debug!(
             reason = why,
             "cannot follow the queue's topology at this node; trying the next"
         );
-        if nobody {
-            if outage.goes_on(Instant::now()) {
+        if none_watched {
+            if outage.record_failure(Instant::now()) {
                 tracing::warn!(
                     reason = why,
                     "no queue node can be reached: no mail is accepted or delivered here until one answers; trying again every second"
                 );
             }
             publish.send_if_modified(|view| {
-                Arc::make_mut(view).trouble = Some(why);
+                Arc::make_mut(view).connection_error = Some(why);
                 false
             });
         }
         turn = turn.wrapping_add(1);
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(BACKOFF_MAX);
     }
 }
 
 /// Returns why it ended.
 async fn follow_one(
-    nodes: &Nodes,
+    nodes: &ConnectionPool,
     address: &str,
     publish: &watch::Sender<Arc<TopologyView>>,
-    elsewhere: &Notify,
+    switch_node: &Notify,
     outage: &Outage,
 ) -> String {
     let node = match nodes.get(address) {
         Ok(node) => node,
-        Err(why) => return why,
+        Err(reason) => return reason,
     };
     let mut stub = Stub::new(node.link.channel.clone());
     let ask = stub.watch_topology(WatchTopologyRequest {
@@ -299,22 +300,22 @@ async fn follow_one(
     });
     let mut stream = match tokio::time::timeout(CALL_TIMEOUT, ask).await {
         Ok(Ok(answer)) => answer.into_inner(),
-        Ok(Err(status)) => return explain(&status),
+        Ok(Err(status)) => return describe_status(&status),
         Err(_) => return format!("no answer for {} s", CALL_TIMEOUT.as_secs()),
     };
     let started = Instant::now();
     loop {
-        let heard = tokio::select! {
-            heard = tokio::time::timeout(SILENCE_MAX, stream.message()) => heard,
-            () = elsewhere.notified(), if started.elapsed() > FOLLOW_MIN => {
+        let received = tokio::select! {
+            received = tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.message()) => received,
+            () = switch_node.notified(), if started.elapsed() > FOLLOW_MIN => {
                 return "requests fail at the leaders that it names".into();
             }
         };
-        let topology = match heard {
+        let topology = match received {
             Ok(Ok(Some(topology))) => topology,
             Ok(Ok(None)) => return "it ended the stream; it is shutting down".into(),
-            Ok(Err(status)) => return explain(&status),
-            Err(_) => return format!("it said nothing for {} s", SILENCE_MAX.as_secs()),
+            Ok(Err(status)) => return describe_status(&status),
+            Err(_) => return format!("it said nothing for {} s", HEARTBEAT_TIMEOUT.as_secs()),
         };
         let known = publish.borrow().cluster_id.clone();
         if !known.is_empty() && known != topology.cluster_id {
@@ -327,7 +328,7 @@ async fn follow_one(
         }
         publish.send_modify(|view| Arc::make_mut(view).merge(topology, Instant::now()));
         nodes.retain(&publish.borrow());
-        if let Some(time) = outage.ends(Instant::now()) {
+        if let Some(time) = outage.record_success(Instant::now()) {
             tracing::info!(
                 address,
                 seconds = time.as_secs(),
@@ -389,7 +390,7 @@ mod tests {
     /// A candidate said its term to its clients and died before any other node heard of it: the leader of the term before went on,
     /// and no client asked it any more.
     #[test]
-    fn a_term_without_a_leader_does_not_hide_the_leader_of_an_older_one() {
+    fn leaderless_term_does_not_mask_older_leader() {
         let mut view = TopologyView::default();
         view.merge(heard(&[(1, 5, 0)], 0), Instant::now());
         view.merge(heard(&[(1, 4, 3)], 0), Instant::now());
@@ -417,7 +418,7 @@ mod tests {
 
     #[test]
     fn two_followers_never_follow_the_same_node() {
-        let followed = Followed::default();
+        let followed = WatchedNodes::default();
         let all = ["a".to_owned(), "b".to_owned()];
         assert_eq!(followed.choose(&all, 3).as_deref(), Some("b"));
         assert_eq!(followed.choose(&all, 3).as_deref(), Some("a"));
@@ -440,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_time_goes_on_and_never_back() {
+    fn cluster_time_is_monotonic() {
         let start = Instant::now();
         let mut view = TopologyView::default();
         assert_eq!(view.cluster_time_ms(start), None);

@@ -9,7 +9,7 @@ use crate::v1::{self, AppendAnswer, AppendOutcome, SettleAnswer};
 /// After the first retry, which is immediate, the next ones are this far apart.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After so many tries of one request, topology is asked of another node: ours may be cut off.
-const TRIES_BEFORE_ELSEWHERE: u32 = 5;
+const ATTEMPTS_BEFORE_NODE_SWITCH: u32 = 5;
 
 /// What became of one try.
 #[derive(Debug)]
@@ -29,29 +29,29 @@ pub enum Reply<A> {
 
 /// What comes before the next try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pause {
+pub struct RetryDelay {
     /// Wait this long.
     pub wait: Duration,
     /// Ask another node who leads.
-    pub elsewhere: bool,
+    pub switch_topology_node: bool,
 }
 
 /// The tries of one request to a shard's leader.
 #[derive(Clone, Debug)]
-pub struct Tries {
+pub struct RetryState {
     shard: u32,
     count: u32,
-    hint: Option<String>,
+    set_leader_hint: Option<String>,
     deadline: Option<Instant>,
 }
 
-impl Tries {
+impl RetryState {
     /// None was made yet. Without a deadline it is tried until there is an outcome.
-    pub fn new(shard: u32, deadline: Option<Instant>) -> Tries {
-        Tries {
+    pub fn new(shard: u32, deadline: Option<Instant>) -> RetryState {
+        RetryState {
             shard,
             count: 0,
-            hint: None,
+            set_leader_hint: None,
             deadline,
         }
     }
@@ -59,7 +59,7 @@ impl Tries {
     /// Where the next try goes: where the last answer pointed, to the leader that topology names, or, every second
     /// try, to the next node: what we believe may be what is wrong. `configured`: addresses that are always known.
     pub fn target(&mut self, view: &TopologyView, configured: &[String]) -> String {
-        if let Some(hint) = self.hint.take() {
+        if let Some(hint) = self.set_leader_hint.take() {
             return hint;
         }
         if let Some(leader) = view.known_leader(self.shard)
@@ -78,18 +78,18 @@ impl Tries {
 
     /// Takes the address from a NotLeader; empty when the node knows none.
     pub fn hint(&mut self, address: &str) {
-        self.hint = (!address.is_empty()).then(|| address.to_owned());
+        self.set_leader_hint = (!address.is_empty()).then(|| address.to_owned());
     }
 
     /// A try had no outcome.
-    pub fn again(&mut self) -> Pause {
+    pub fn next_retry(&mut self) -> RetryDelay {
         self.count = self.count.saturating_add(1);
-        Pause {
+        RetryDelay {
             wait: match self.count {
                 0 | 1 => Duration::ZERO,
                 _ => RETRY_PAUSE,
             },
-            elsewhere: self.count.is_multiple_of(TRIES_BEFORE_ELSEWHERE),
+            switch_topology_node: self.count.is_multiple_of(ATTEMPTS_BEFORE_NODE_SWITCH),
         }
     }
 
@@ -99,12 +99,12 @@ impl Tries {
     }
 
     /// It is time to give up.
-    pub fn is_over(&self, now: Instant) -> bool {
+    pub fn is_expired(&self, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
     /// What the queue made of results; `None`: they are to be settled again.
-    pub fn settled(&mut self, answer: &SettleAnswer) -> Option<SettleOutcome> {
+    pub fn handle_settle_answer(&mut self, answer: &SettleAnswer) -> Option<SettleOutcome> {
         match answer.outcome() {
             v1::SettleOutcome::Applied => return Some(SettleOutcome::Applied),
             v1::SettleOutcome::AlreadyTerminal => return Some(SettleOutcome::AlreadyTerminal),
@@ -120,24 +120,24 @@ impl Tries {
 
 /// The tries of an append: all of them with the same id, so that it takes effect once.
 #[derive(Clone, Debug)]
-pub struct AppendTries {
+pub struct AppendRetryState {
     /// Whom to ask, and when.
-    pub tries: Tries,
+    pub tries: RetryState,
     /// One of them was written and never answered.
     unknown: bool,
 }
 
-impl AppendTries {
+impl AppendRetryState {
     /// None was made yet.
-    pub fn new(shard: u32, deadline: Option<Instant>) -> AppendTries {
-        AppendTries {
-            tries: Tries::new(shard, deadline),
+    pub fn new(shard: u32, deadline: Option<Instant>) -> AppendRetryState {
+        AppendRetryState {
+            tries: RetryState::new(shard, deadline),
             unknown: false,
         }
     }
 
-    /// How the append ended by what became of a try; `None`: it is to be tried again, when [`Tries::again`] says.
-    pub fn judge(&mut self, reply: Reply<AppendAnswer>) -> Option<AppendResult> {
+    /// How the append ended by what became of a try; `None`: it is to be tried again, when [`RetryState::next_retry`] says.
+    pub fn handle_reply(&mut self, reply: Reply<AppendAnswer>) -> Option<AppendResult> {
         let answer = match reply {
             Reply::Answer(answer) => answer,
             Reply::NotWritten => return None,
@@ -147,7 +147,7 @@ impl AppendTries {
             }
             Reply::Expired { written } => {
                 self.unknown |= written;
-                return Some(self.given_up());
+                return Some(self.timeout_result());
             }
         };
         let result = match answer.outcome() {
@@ -174,7 +174,7 @@ impl AppendTries {
     }
 
     /// There was no outcome in time.
-    pub fn given_up(&self) -> AppendResult {
+    pub fn timeout_result(&self) -> AppendResult {
         AppendResult::GaveUp {
             unknown: self.unknown,
         }

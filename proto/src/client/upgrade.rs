@@ -6,9 +6,9 @@ pub const STATE_MACHINE: u32 = 5;
 pub const STATE_MACHINE_UNSAID: u32 = 3;
 
 /// A version as it travels: 0 is said by programs of a time when nobody asked.
-pub fn state_machine(said: u32) -> u32 {
-    match said {
+pub fn state_machine(reported: u32) -> u32 {
+    match reported {
         0 => STATE_MACHINE_UNSAID,
-        said => said,
+        reported => reported,
     }
 }

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 
 use super::admin::AdminClient;
 use super::route::Channel;
-use super::{ASK_GIVE_UP, CallError};
+use super::{CallError, REQUEST_DEADLINE};
 use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::admin_client::AdminClient as Stub;
 use crate::v1::{ItemFilter, ItemRef, ItemSummary, ListRequest, SummaryRequest};
@@ -17,7 +17,7 @@ const PAGE_ITEMS: u32 = 1_000;
 
 /// A domain that is declared no more, as far as waiting mail depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FormerDomain<'a> {
+pub struct RemovedDomain<'a> {
     /// Lower-case A-label; `*.shop.example` is all below shop.example.
     pub domain: &'a str,
     /// Who answered for its mail.
@@ -28,14 +28,14 @@ pub struct FormerDomain<'a> {
     pub until_ms: u64,
 }
 
-impl FormerDomain<'_> {
-    fn needs(&self, item: &ItemSummary) -> bool {
+impl RemovedDomain<'_> {
+    fn is_needed_by(&self, item: &ItemSummary) -> bool {
         let theirs = self.signs && item.tenant == self.tenant;
-        item.arrived_ms <= self.until_ms && (theirs || self.takes(&item.destination))
+        item.arrived_ms <= self.until_ms && (theirs || self.matches_destination(&item.destination))
     }
 
     /// Mail to this destination went by it. `*` takes none.
-    fn takes(&self, destination: &str) -> bool {
+    fn matches_destination(&self, destination: &str) -> bool {
         match self.domain.strip_prefix('*') {
             Some(below) => !below.is_empty() && destination.ends_with(below),
             None => destination == self.domain,
@@ -58,7 +58,7 @@ impl AdminClient {
         filter: &ItemFilter,
         mut each: impl FnMut(ItemSummary) -> ControlFlow<()>,
     ) -> Result<(), CallError> {
-        let shards = self.client().ready(ASK_GIVE_UP).await?.shards();
+        let shards = self.client().ready(REQUEST_DEADLINE).await?.shards();
         for shard in 0..shards {
             let mut after: Option<ItemRef> = None;
             loop {
@@ -72,7 +72,8 @@ impl AdminClient {
                     async move { stub(channel).list(request).await }
                 };
                 let client = self.client();
-                let found = client.ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref());
+                let found =
+                    client.call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref());
                 let found = found.await?;
                 for item in found.items {
                     if each(item).is_break() {
@@ -93,17 +94,25 @@ impl AdminClient {
     ///
     /// # Errors
     /// Nobody answered for a shard.
-    pub async fn needed(&self, former: &[FormerDomain<'_>]) -> Result<Vec<bool>, CallError> {
+    pub async fn domains_still_needed(
+        &self,
+        former: &[RemovedDomain<'_>],
+    ) -> Result<Vec<bool>, CallError> {
         let mut needed = vec![false; former.len()];
         let summary = self.summary(0).await?;
-        let there: BTreeSet<&str> = summary
+        let destinations: BTreeSet<&str> = summary
             .destinations
             .iter()
             .map(|one| one.destination.as_str())
             .collect();
-        let may_be = |one: &FormerDomain<'_>| match one.domain.starts_with('*') {
-            true => one.signs || there.iter().any(|destination| one.takes(destination)),
-            false => one.signs || there.contains(one.domain),
+        let may_be = |one: &RemovedDomain<'_>| match one.domain.starts_with('*') {
+            true => {
+                one.signs
+                    || destinations
+                        .iter()
+                        .any(|destination| one.matches_destination(destination))
+            }
+            false => one.signs || destinations.contains(one.domain),
         };
         let mut open: Vec<usize> = (0..former.len())
             .filter(|n| summary.messages > 0 && may_be(&former[*n]))
@@ -113,7 +122,7 @@ impl AdminClient {
         };
         // Of one domain that signs nothing only its own mail comes.
         let alone = open.first().map(|n| former[*n]);
-        let is_one = |one: &FormerDomain<'_>| !one.signs && !one.domain.starts_with('*');
+        let is_one = |one: &RemovedDomain<'_>| !one.signs && !one.domain.starts_with('*');
         let alone = alone.filter(|one| open.len() == 1 && is_one(one));
         let filter = ItemFilter {
             destination: alone.map_or("", |one| one.domain).into(),
@@ -122,7 +131,7 @@ impl AdminClient {
         };
         let look = self.visit(&filter, |item| {
             open.retain(|n| {
-                needed[*n] = former[*n].needs(&item);
+                needed[*n] = former[*n].is_needed_by(&item);
                 !needed[*n]
             });
             match open.is_empty() {
@@ -139,7 +148,7 @@ impl AdminClient {
     /// # Errors
     /// Nobody answered for a shard.
     pub async fn time_ms(&self) -> Result<u64, CallError> {
-        let shards = self.client().ready(ASK_GIVE_UP).await?.shards();
+        let shards = self.client().ready(REQUEST_DEADLINE).await?.shards();
         let times = (0..shards).map(|shard| async move {
             let ask = |channel| async move {
                 let request = SummaryRequest {
@@ -150,7 +159,8 @@ impl AdminClient {
                 stub(channel).summary(request).await
             };
             let client = self.client();
-            let answer = client.ask_leader(shard, ASK_GIVE_UP, ask, |r| r.not_leader.as_ref());
+            let answer =
+                client.call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref());
             Ok::<u64, CallError>(answer.await?.cluster_time_ms)
         });
         let times = try_join_all(times).await?;
@@ -163,32 +173,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mail_to_a_domain_needs_it_and_mail_of_its_tenant_does_where_it_signs() {
+    fn removed_domain_is_needed_for_routing_or_signing() {
         let item = |destination: &str, tenant: &str, arrived_ms| ItemSummary {
             destination: destination.into(),
             tenant: tenant.into(),
             arrived_ms,
             ..ItemSummary::default()
         };
-        let mut former = FormerDomain {
+        let mut former = RemovedDomain {
             domain: "shop.example",
             tenant: "a",
             signs: false,
             until_ms: 7,
         };
-        assert!(former.needs(&item("shop.example", "b", 7)));
+        assert!(former.is_needed_by(&item("shop.example", "b", 7)));
         assert!(
-            !former.needs(&item("shop.example", "b", 8)),
+            !former.is_needed_by(&item("shop.example", "b", 8)),
             "it came later"
         );
-        assert!(!former.needs(&item("else.example", "a", 7)));
+        assert!(!former.is_needed_by(&item("else.example", "a", 7)));
         former.signs = true;
-        assert!(former.needs(&item("else.example", "a", 7)));
-        assert!(!former.needs(&item("else.example", "b", 7)));
+        assert!(former.is_needed_by(&item("else.example", "a", 7)));
+        assert!(!former.is_needed_by(&item("else.example", "b", 7)));
         (former.domain, former.signs) = ("*.shop.example", false);
-        assert!(former.needs(&item("a.shop.example", "b", 7)));
-        assert!(!former.needs(&item("shop.example", "b", 7)));
+        assert!(former.is_needed_by(&item("a.shop.example", "b", 7)));
+        assert!(!former.is_needed_by(&item("shop.example", "b", 7)));
         former.domain = "*";
-        assert!(!former.needs(&item("shop.example", "a", 7)));
+        assert!(!former.is_needed_by(&item("shop.example", "a", 7)));
     }
 }

@@ -18,7 +18,8 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::{
-    HTTP2_FRAME_BYTES, NodeTls, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES, causes, verify,
+    HTTP2_FRAME_BYTES, NodeTls, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES, format_error_chain,
+    verify,
 };
 use crate::LogLimiter;
 use crate::identity::Peer;
@@ -30,9 +31,9 @@ const HANDSHAKES_MAX: usize = 256;
 /// After a failing accept (no descriptors left) the next try waits this long.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Of refused connections one in so long is written to the log: whoever reaches the port can make any number of them.
-const REFUSED_LOGGED: Duration = Duration::from_secs(10);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-static REFUSED: LogLimiter = LogLimiter::new(REFUSED_LOGGED);
+static REJECTION_LOG: LogLimiter = LogLimiter::new(REJECTION_LOG_INTERVAL);
 
 /// A gRPC server with this cluster's windows and pings; for `serve_with_incoming(incoming(..))`.
 pub fn server() -> Server {
@@ -49,22 +50,25 @@ pub fn server() -> Server {
 pub fn incoming(listener: TcpListener, tls: Arc<NodeTls>) -> Incoming {
     let (done, ready) = mpsc::channel(HANDSHAKES_MAX);
     tokio::spawn(accept(listener, tls, done));
-    Incoming { ready, cut: None }
+    Incoming {
+        ready,
+        shutdown: None,
+    }
 }
 
 /// Connections whose handshake is done.
 #[derive(Debug)]
 pub struct Incoming {
     ready: mpsc::Receiver<TlsIo>,
-    cut: Option<CancellationToken>,
+    shutdown: Option<CancellationToken>,
 }
 
 impl Incoming {
-    /// Its connections break when `cut` is cancelled. A server that ends waits for the streams that stand, and some
+    /// Its connections break when `shutdown` is cancelled. A server that ends waits for the streams that stand, and some
     /// stand for ever; who is at their other end must notice and go elsewhere.
-    pub fn until(self, cut: CancellationToken) -> Incoming {
-        let cut = Some(cut);
-        Incoming { cut, ..self }
+    pub fn with_shutdown(self, shutdown: CancellationToken) -> Incoming {
+        let shutdown = Some(shutdown);
+        Incoming { shutdown, ..self }
     }
 }
 
@@ -75,7 +79,10 @@ impl Stream for Incoming {
         let ready = self.ready.poll_recv(cx);
         ready.map(|io| {
             io.map(|mut io| {
-                io.cut = self.cut.clone().map(|cut| Box::pin(cut.cancelled_owned()));
+                io.shutdown = self
+                    .shutdown
+                    .clone()
+                    .map(|shutdown| Box::pin(shutdown.cancelled_owned()));
                 Ok(io)
             })
         })
@@ -97,21 +104,22 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
                 let address = crate::listen::canonical(address);
                 let (tls, done) = (tls.clone(), done.clone());
                 tokio::spawn(async move {
-                    let shaken =
-                        tokio::time::timeout(HANDSHAKE_TIMEOUT, shake(socket, address, &tls)).await;
+                    let result =
+                        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(socket, address, &tls))
+                            .await;
                     drop(permit);
-                    match shaken {
+                    match result {
                         Ok(Ok(io)) => {
                             // The server is gone: so is its connection.
                             let _ = done.send(io).await;
                         }
                         Ok(Err(error)) => {
-                            refused("refused", address, &causes(&error));
+                            record_rejection("refused", address, &format_error_chain(&error));
                         }
                         Err(_) => {
                             let text =
                                 format!("no TLS handshake in {} s", HANDSHAKE_TIMEOUT.as_secs());
-                            refused("slow", address, &text);
+                            record_rejection("slow", address, &text);
                         }
                     }
                 });
@@ -125,14 +133,14 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
 }
 
 /// A connection came to nothing: counted, and now and then logged.
-fn refused(why: &'static str, address: SocketAddr, error: &str) {
+fn record_rejection(why: &'static str, address: SocketAddr, error: &str) {
     metrics::counter!("postroad_connections_refused_total", "why" => why).increment(1);
-    if let Some(withheld) = REFUSED.pass(Instant::now()) {
+    if let Some(withheld) = REJECTION_LOG.try_log(Instant::now()) {
         tracing::warn!(%address, error, withheld, "refused a connection of another node");
     }
 }
 
-async fn shake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io::Result<TlsIo> {
+async fn handshake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io::Result<TlsIo> {
     socket.set_nodelay(true)?;
     let stream = TlsAcceptor::from(tls.server_config())
         .accept(socket)
@@ -148,7 +156,7 @@ async fn shake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io::Res
     Ok(TlsIo {
         stream,
         peer: Peer { identity, address },
-        cut: None,
+        shutdown: None,
     })
 }
 
@@ -157,7 +165,7 @@ async fn shake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io::Res
 pub struct TlsIo {
     stream: TlsStream<TcpStream>,
     peer: Peer,
-    cut: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    shutdown: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl Connected for TlsIo {
@@ -175,8 +183,8 @@ impl AsyncRead for TlsIo {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // HTTP/2 always reads, so this always wakes.
-        if let Some(cut) = &mut self.cut
-            && cut.as_mut().poll(cx).is_ready()
+        if let Some(shutdown) = &mut self.shutdown
+            && shutdown.as_mut().poll(cx).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }

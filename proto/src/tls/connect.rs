@@ -84,7 +84,10 @@ impl Connector {
             .map_err(|e| {
                 io::Error::new(
                     e.kind(),
-                    format!("cannot connect to {host}:{port}: {}", causes(&e)),
+                    format!(
+                        "cannot connect to {host}:{port}: {}",
+                        format_error_chain(&e)
+                    ),
                 )
             })?;
         if let Some(wanted) = &self.name {
@@ -120,7 +123,7 @@ impl Service<Uri> for Connector {
 }
 
 /// An error with all that caused it, each text once: what tonic says ("transport error") helps nobody.
-pub fn causes(error: &(dyn Error + 'static)) -> String {
+pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = String::new();
     let mut refused = false;
     let mut next = Some(error);

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use keys::{Fault, FileError, in_order, read_certificates, read_limited, read_private_key};
+use keys::{FileError, KeyError, order_chain, read_certificates, read_limited, read_private_key};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor, UnixTime};
@@ -25,7 +25,7 @@ mod connect;
 mod verify;
 
 pub use accept::{Incoming, TlsIo, incoming, server};
-pub use connect::{Connector, causes, endpoint};
+pub use connect::{Connector, endpoint, format_error_chain};
 use verify::Verifier;
 pub use verify::verify_leaf;
 
@@ -77,22 +77,22 @@ pub enum TlsError {
 #[derive(Debug)]
 pub struct NodeTls {
     dir: PathBuf,
-    now: RwLock<Arc<Material>>,
-    looked: Mutex<Looked>,
+    current: RwLock<Arc<Material>>,
+    last_check: Mutex<LastCheck>,
 }
 
 /// When the files were looked at last, and how they were.
 #[derive(Debug)]
-struct Looked {
+struct LastCheck {
     at: Instant,
-    stamps: Stamps,
+    stamps: FileStamps,
     /// What the system said when it did not let us read them: it may have been short of something, so they are read again though they
     /// look the same.
-    unread: Option<String>,
+    read_error: Option<String>,
 }
 
 /// Time and size of the three files; a file that is not there has none.
-type Stamps = [Option<(SystemTime, u64)>; 3];
+type FileStamps = [Option<(SystemTime, u64)>; 3];
 
 /// What one reading of the files gave.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ struct Material {
     identity: Identity,
     ca_pem: Vec<u8>,
     /// When the node's own certificate ends, and the CA's, seconds since the Unix epoch.
-    ends: [Option<i64>; 2],
+    expiries: [Option<i64>; 2],
     /// [`short_hash`] of the node's own certificate in DER, and of the bundle's file.
     hashes: [u64; 2],
     server: Arc<ServerConfig>,
@@ -113,14 +113,14 @@ impl NodeTls {
         // The stamps come first: a change while reading is then seen at the next look.
         let stamps = stamps(dir);
         let material = read(dir)?;
-        report(&material);
+        publish_metrics(&material);
         Ok(NodeTls {
             dir: dir.into(),
-            now: RwLock::new(Arc::new(material)),
-            looked: Mutex::new(Looked {
+            current: RwLock::new(Arc::new(material)),
+            last_check: Mutex::new(LastCheck {
                 at: Instant::now(),
                 stamps,
-                unread: None,
+                read_error: None,
             }),
         })
     }
@@ -135,7 +135,7 @@ impl NodeTls {
                 let Some(this) = this.upgrade() else {
                     return;
                 };
-                this.fresh();
+                this.reload_if_changed();
             }
         });
     }
@@ -151,40 +151,43 @@ impl NodeTls {
     }
 
     fn server_config(&self) -> Arc<ServerConfig> {
-        self.fresh().server.clone()
+        self.reload_if_changed().server.clone()
     }
 
     fn client_config(&self) -> Arc<ClientConfig> {
-        self.fresh().client.clone()
+        self.reload_if_changed().client.clone()
     }
 
     fn material(&self) -> Arc<Material> {
-        self.now
+        self.current
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
     /// The pair for a new handshake, read again if the files changed.
-    fn fresh(&self) -> Arc<Material> {
-        let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
-        if looked.at.elapsed() < RELOAD_INTERVAL {
+    fn reload_if_changed(&self) -> Arc<Material> {
+        let mut last_check = self
+            .last_check
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if last_check.at.elapsed() < RELOAD_INTERVAL {
             return self.material();
         }
-        looked.at = Instant::now();
+        last_check.at = Instant::now();
         let found = stamps(&self.dir);
-        if found == looked.stamps && looked.unread.is_none() {
+        if found == last_check.stamps && last_check.read_error.is_none() {
             return self.material();
         }
         // Recorded even when the reading fails: one line for each change, not one for each handshake.
-        looked.stamps = found;
-        let said = looked.unread.take();
+        last_check.stamps = found;
+        let previous_error = last_check.read_error.take();
         let read = read(&self.dir);
         if let Err(error @ TlsError::Read { .. }) = &read {
-            looked.unread = Some(error.to_string());
+            last_check.read_error = Some(error.to_string());
         }
         match read {
-            Err(_) if said.is_some() && said == looked.unread => {}
+            Err(_) if previous_error.is_some() && previous_error == last_check.read_error => {}
             Ok(new) if new.identity.cluster != self.material().identity.cluster => {
                 tracing::error!(
                     dir = %self.dir.display(), found = %new.identity, running = %self.material().identity,
@@ -193,8 +196,8 @@ impl NodeTls {
             }
             Ok(new) => {
                 tracing::info!(dir = %self.dir.display(), identity = %new.identity, "certificates were read again");
-                *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-                report(&self.material());
+                *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                publish_metrics(&self.material());
             }
             Err(error) => tracing::error!(
                 %error, "the changed certificates cannot be used; keeping the previous ones"
@@ -205,20 +208,23 @@ impl NodeTls {
 
     /// Forgets when the files were looked at, so that a test need not wait.
     #[doc(hidden)]
-    pub fn look_again(&self) {
-        let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn force_recheck(&self) {
+        let mut last_check = self
+            .last_check
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some(past) = Instant::now().checked_sub(RELOAD_INTERVAL) {
-            looked.at = past;
+            last_check.at = past;
         }
     }
 }
 
 /// Shows in the metrics what is in use. Alerts read the expiry, and the operator reads both as the acknowledgement of a CA rotation.
-fn report(material: &Material) {
+fn publish_metrics(material: &Material) {
     for (which, hash) in ["node", "ca"].into_iter().zip(material.hashes) {
         metrics::gauge!("postroad_node_certificate_hash", "certificate" => which).set(hash as f64);
     }
-    for (which, end) in ["node", "ca"].into_iter().zip(material.ends) {
+    for (which, end) in ["node", "ca"].into_iter().zip(material.expiries) {
         if let Some(end) = end {
             metrics::gauge!("postroad_node_certificate_expiry_timestamp_seconds", "certificate" => which)
                 .set(end as f64);
@@ -226,7 +232,7 @@ fn report(material: &Material) {
     }
 }
 
-fn stamps(dir: &Path) -> Stamps {
+fn stamps(dir: &Path) -> FileStamps {
     [CA_CERTIFICATE, NODE_CERTIFICATE, NODE_KEY].map(|name| {
         let data = fs::metadata(dir.join(name)).ok()?;
         Some((data.modified().ok()?, data.len()))
@@ -234,7 +240,7 @@ fn stamps(dir: &Path) -> Stamps {
 }
 
 /// A file that holds something else than it should, or cannot be read.
-fn wrong(error: FileError) -> TlsError {
+fn from_file_error(error: FileError) -> TlsError {
     match error {
         FileError::Read { path, source } => TlsError::Read { path, source },
         FileError::Content { path, fault } => TlsError::Bad {
@@ -258,8 +264,8 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
         dir.join(NODE_CERTIFICATE),
         dir.join(NODE_KEY),
     );
-    let content = |path: &Path, fault: Fault| bad(path, fault.to_string());
-    let ca_pem = read_limited(&ca_path).map_err(wrong)?;
+    let content = |path: &Path, fault: KeyError| bad(path, fault.to_string());
+    let ca_pem = read_limited(&ca_path).map_err(from_file_error)?;
     let authorities = keys::certificates(&ca_pem).map_err(|fault| content(&ca_path, fault))?;
     let anchors = authorities
         .iter()
@@ -270,24 +276,24 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
             Ok(anchor.to_owned())
         })
         .collect::<Result<Vec<TrustAnchor<'static>>, TlsError>>()?;
-    let own = read_certificates(&cert_path).map_err(wrong)?;
-    let key = read_private_key(&key_path).map_err(wrong)?;
+    let own = read_certificates(&cert_path).map_err(from_file_error)?;
+    let key = read_private_key(&key_path).map_err(from_file_error)?;
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
     let provider = Arc::new(aws_lc_rs::default_provider());
     // What the library says of a key is not passed on.
-    let misfit = || {
+    let key_mismatch = || {
         let text =
             format!("does not fit {NODE_CERTIFICATE}; put both files of one certificate there");
         bad(&key_path, text)
     };
     let signer = provider.key_provider.load_private_key(key.clone_key());
     let public = signer
-        .map_err(|_| misfit())?
+        .map_err(|_| key_mismatch())?
         .public_key()
         .map(|public| public.to_vec());
     let own = public
-        .and_then(|public| in_order(&public, own))
-        .ok_or_else(misfit)?;
+        .and_then(|public| order_chain(&public, own))
+        .ok_or_else(key_mismatch)?;
     let ends = [&own, &authorities].map(|all| all.first().map(|first| first.not_after));
     let hashes = [short_hash(&own[0].der), short_hash(&ca_pem)];
     let chain: Vec<CertificateDer<'static>> = own
@@ -330,11 +336,11 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
         chain,
         key,
     )
-    .map_err(|_| misfit())?;
+    .map_err(|_| key_mismatch())?;
     Ok(Material {
         identity,
         ca_pem,
-        ends,
+        expiries: ends,
         hashes,
         server: Arc::new(server),
         client: Arc::new(client),
@@ -387,16 +393,16 @@ mod tests {
         let key = node.join(NODE_KEY);
         fs::remove_file(&key).unwrap();
         fs::create_dir(&key).unwrap();
-        tls.look_again();
-        assert_eq!(tls.fresh().identity.name, "1");
+        tls.force_recheck();
+        assert_eq!(tls.reload_if_changed().identity.name, "1");
 
         // It can be, and looks as at the last look.
         fs::remove_dir(&key).unwrap();
         for file in [NODE_CERTIFICATE, NODE_KEY] {
             fs::copy(next.join(file), node.join(file)).unwrap();
         }
-        tls.looked.lock().unwrap().stamps = stamps(&node);
-        tls.look_again();
-        assert_eq!(tls.fresh().identity.name, "2");
+        tls.last_check.lock().unwrap().stamps = stamps(&node);
+        tls.force_recheck();
+        assert_eq!(tls.reload_if_changed().identity.name, "2");
     }
 }

@@ -19,7 +19,7 @@ use crate::identity::{Identity, Role};
 
 /// Why a certificate is refused, for a person.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum VerifyError {
     /// It cannot be read, or names nobody.
     NoIdentity(String),
     /// Made by another CA, expired, not for this use.
@@ -33,40 +33,44 @@ pub(crate) enum Refusal {
     },
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for VerifyError {}
 
-impl fmt::Display for Refusal {
+impl fmt::Display for VerifyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::NoIdentity(why) => write!(f, "the certificate names no node: {why}"),
-            Refusal::Chain(who, webpki::Error::CertExpired { time, not_after }) => {
+            VerifyError::NoIdentity(reason) => write!(f, "the certificate names no node: {reason}"),
+            VerifyError::Chain(who, webpki::Error::CertExpired { time, not_after }) => {
                 let ago = time.as_secs().saturating_sub(not_after.as_secs());
-                write!(f, "the certificate of {who} expired {} ago", span(ago))
+                write!(
+                    f,
+                    "the certificate of {who} expired {} ago",
+                    format_duration(ago)
+                )
             }
-            Refusal::Chain(who, webpki::Error::CertNotValidYet { time, not_before }) => {
+            VerifyError::Chain(who, webpki::Error::CertNotValidYet { time, not_before }) => {
                 let ahead = not_before.as_secs().saturating_sub(time.as_secs());
                 write!(
                     f,
                     "the certificate of {who} is not valid for another {}; compare the machines' clocks",
-                    span(ahead)
+                    format_duration(ahead)
                 )
             }
-            Refusal::Chain(who, webpki::Error::UnknownIssuer) => write!(
+            VerifyError::Chain(who, webpki::Error::UnknownIssuer) => write!(
                 f,
                 "the certificate of {who} was not made by this cluster's CA (ca.crt); was the CA made anew, or is it \
                  another cluster?"
             ),
-            Refusal::Chain(who, error) => {
+            VerifyError::Chain(who, error) => {
                 write!(f, "the certificate of {who} is not valid: {error}")
             }
-            Refusal::Cluster { found, ours } => {
+            VerifyError::Cluster { found, ours } => {
                 write!(
                     f,
                     "{found} is of cluster {:?}, this node is of {ours:?}",
                     found.cluster
                 )
             }
-            Refusal::Role { found, wanted } => {
+            VerifyError::Role { found, wanted } => {
                 let wanted: Vec<&str> = wanted.iter().map(|role| role.as_str()).collect();
                 write!(
                     f,
@@ -80,7 +84,7 @@ impl fmt::Display for Refusal {
 }
 
 /// A span as a person says it.
-fn span(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{seconds} s"),
         120..=7_199 => format!("{} min", seconds / 60),
@@ -90,18 +94,18 @@ fn span(seconds: u64) -> String {
 }
 
 /// Who a certificate names; nothing else of it is checked.
-pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, Refusal> {
+pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, VerifyError> {
     let parsed = EndEntityCert::try_from(cert)
-        .map_err(|e| Refusal::NoIdentity(format!("it cannot be read ({e})")))?;
+        .map_err(|e| VerifyError::NoIdentity(format!("it cannot be read ({e})")))?;
     let mut uris = parsed
         .valid_uri_names()
         .filter(|uri| uri.starts_with("spiffe://"));
     match (uris.next(), uris.next()) {
-        (Some(uri), None) => Identity::parse(uri).map_err(Refusal::NoIdentity),
-        (None, _) => Err(Refusal::NoIdentity(
+        (Some(uri), None) => Identity::parse(uri).map_err(VerifyError::NoIdentity),
+        (None, _) => Err(VerifyError::NoIdentity(
             "it has no URI spiffe://<cluster>/<role>/<name>".into(),
         )),
-        (Some(_), Some(_)) => Err(Refusal::NoIdentity(
+        (Some(_), Some(_)) => Err(VerifyError::NoIdentity(
             "it has more than one spiffe:// URI".into(),
         )),
     }
@@ -137,10 +141,10 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         usage: KeyUsage,
-    ) -> Result<Identity, Refusal> {
+    ) -> Result<Identity, VerifyError> {
         let identity = identity_of(cert)?;
         let parsed = EndEntityCert::try_from(cert)
-            .map_err(|e| Refusal::NoIdentity(format!("it cannot be read ({e})")))?;
+            .map_err(|e| VerifyError::NoIdentity(format!("it cannot be read ({e})")))?;
         parsed
             .verify_for_usage(
                 self.algorithms.all,
@@ -151,15 +155,15 @@ impl Verifier {
                 None,
                 None,
             )
-            .map_err(|error| Refusal::Chain(identity.clone(), error))?;
+            .map_err(|error| VerifyError::Chain(identity.clone(), error))?;
         if identity.cluster != self.cluster {
-            return Err(Refusal::Cluster {
+            return Err(VerifyError::Cluster {
                 found: identity,
                 ours: self.cluster.clone(),
             });
         }
         if !self.roles.contains(&identity.role) {
-            return Err(Refusal::Role {
+            return Err(VerifyError::Role {
                 found: identity,
                 wanted: self.roles,
             });
@@ -191,13 +195,13 @@ pub fn verify_leaf(bundle: &str, leaf: &str, now: SystemTime) -> Result<(), Stri
         KeyUsage::client_auth(),
     ) {
         Ok(_) => Ok(()),
-        Err(Refusal::Chain(_, error)) => Err(error.to_string()),
+        Err(VerifyError::Chain(_, error)) => Err(error.to_string()),
         Err(other) => Err(other.to_string()),
     }
 }
 
 /// Our text travels inside rustls' error; the peer gets an alert without it.
-fn refuse(refusal: Refusal) -> rustls::Error {
+fn to_rustls_error(refusal: VerifyError) -> rustls::Error {
     CertificateError::Other(OtherError(Arc::new(refusal))).into()
 }
 
@@ -222,7 +226,7 @@ impl ClientCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         self.check(cert, intermediates, now, KeyUsage::client_auth())
-            .map_err(refuse)?;
+            .map_err(to_rustls_error)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -259,7 +263,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.check(cert, intermediates, now, KeyUsage::server_auth())
-            .map_err(refuse)?;
+            .map_err(to_rustls_error)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -10,10 +10,10 @@ use proto::v1::{
 };
 use proto::{AppendResult, CallError, Role, SettleOutcome, Ulid, ulid_bytes};
 
-use crate::support::{Pki, Say, led_by, listen, message, nobody, start, start_on};
+use crate::support::{Pki, ScriptAction, led_by, listen, message, start, start_on, unused_address};
 
 const LONG: Duration = Duration::from_secs(30);
-const CREATED: Say = Say::Append(AppendOutcome::Created);
+const CREATED: ScriptAction = ScriptAction::Append(AppendOutcome::Created);
 
 fn id(n: u128) -> Ulid {
     Ulid::from_parts(1_700_000_000_000, n)
@@ -33,7 +33,7 @@ async fn a_redirect_is_followed() {
     let first = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
-        move |_, _| Say::Ask(hint.clone()),
+        move |_, _| ScriptAction::Redirect(hint.clone()),
     )
     .await;
     let client = pki.client(Role::Edge, &[&first.address], LONG);
@@ -55,9 +55,9 @@ async fn a_stream_broken_after_the_write_is_retried_with_the_same_id() {
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
         |_, nth| match nth {
-            0 => Say::Break,
-            1 => Say::Append(AppendOutcome::Busy),
-            _ => Say::Append(AppendOutcome::AlreadyQueued),
+            0 => ScriptAction::Break,
+            1 => ScriptAction::Append(AppendOutcome::Busy),
+            _ => ScriptAction::Append(AppendOutcome::AlreadyQueued),
         },
     )
     .await;
@@ -75,7 +75,9 @@ async fn final_outcomes_are_not_retried() {
     use AppendOutcome::*;
     let pki = Pki::new("mail");
     let script = |id: Ulid, _| {
-        Say::Append([Full, Conflict, Stale, UploadGone, ChunkStored, Invalid][id.random() as usize])
+        ScriptAction::Append(
+            [Full, Conflict, Stale, UploadGone, ChunkStored, Invalid][id.random() as usize],
+        )
     };
     let node = start(
         pki.node(Role::Queue, "1"),
@@ -102,7 +104,7 @@ async fn final_outcomes_are_not_retried() {
 }
 
 #[tokio::test]
-async fn giving_up_says_whether_anything_was_written() {
+async fn timeout_reports_whether_the_outcome_is_unknown() {
     let pki = Pki::new("mail");
     let short = Duration::from_millis(700);
     // 1: never answered. 2: Busy all the time. 3: broken once, then NotLeader all the time.
@@ -110,10 +112,10 @@ async fn giving_up_says_whether_anything_was_written() {
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
         |id, nth| match (id.random(), nth) {
-            (1, _) => Say::Nothing,
-            (2, _) => Say::Append(AppendOutcome::Busy),
-            (_, 0) => Say::Break,
-            _ => Say::Ask(String::new()),
+            (1, _) => ScriptAction::Nothing,
+            (2, _) => ScriptAction::Append(AppendOutcome::Busy),
+            (_, 0) => ScriptAction::Break,
+            _ => ScriptAction::Redirect(String::new()),
         },
     )
     .await;
@@ -124,7 +126,7 @@ async fn giving_up_says_whether_anything_was_written() {
     assert_eq!(ask(2).await, AppendResult::GaveUp { unknown: false });
     assert_eq!(ask(3).await, AppendResult::GaveUp { unknown: true });
 
-    let lonely = Pki::new("mail").client(Role::Edge, &[&nobody().await], short);
+    let lonely = Pki::new("mail").client(Role::Edge, &[&unused_address().await], short);
     let outcome = lonely.append(0, message(id(4), &Bytes::new())).await;
     assert_eq!(outcome, AppendResult::GaveUp { unknown: false });
     let error = lonely.ready(short).await.unwrap_err();
@@ -146,7 +148,7 @@ async fn a_request_that_waits_at_a_deposed_leader_moves_to_the_new_one() {
     let old = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
-        |_, _| Say::Nothing,
+        |_, _| ScriptAction::Nothing,
     )
     .await;
     let client = pki.client(Role::Edge, &[&old.address], LONG);
@@ -179,7 +181,11 @@ async fn topology_comes_from_the_next_node_when_the_first_is_down() {
     .await;
     let client = pki.client(
         Role::Edge,
-        &[&nobody().await, &node.address, &nobody().await],
+        &[
+            &unused_address().await,
+            &node.address,
+            &unused_address().await,
+        ],
         LONG,
     );
     let view = client.ready(LONG).await.unwrap();
@@ -188,17 +194,17 @@ async fn topology_comes_from_the_next_node_when_the_first_is_down() {
 }
 
 #[tokio::test]
-async fn a_settle_goes_on_until_there_is_an_outcome() {
+async fn settle_retries_until_there_is_an_outcome() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
         |_, nth| match nth {
-            0 => Say::Break,
-            1 => Say::Ask(String::new()),
-            2 => Say::Settle(Wire::Busy),
-            3 => Say::Settle(Wire::Unknown),
-            _ => Say::Settle(Wire::Fenced),
+            0 => ScriptAction::Break,
+            1 => ScriptAction::Redirect(String::new()),
+            2 => ScriptAction::Settle(Wire::Busy),
+            3 => ScriptAction::Settle(Wire::Unknown),
+            _ => ScriptAction::Settle(Wire::Fenced),
         },
     )
     .await;
@@ -226,7 +232,7 @@ async fn a_body_is_fetched_from_the_leader_or_gone() {
         |_| led_by("", 1, &[]),
         |id, _| match id.random() {
             1 => CREATED,
-            _ => Say::Nothing,
+            _ => ScriptAction::Nothing,
         },
     )
     .await;
@@ -234,7 +240,7 @@ async fn a_body_is_fetched_from_the_leader_or_gone() {
     let first = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
-        move |_, _| Say::Ask(hint.clone()),
+        move |_, _| ScriptAction::Redirect(hint.clone()),
     )
     .await;
     let client = pki.client(Role::Delivery, &[&first.address], LONG);
@@ -250,12 +256,12 @@ async fn a_body_is_fetched_from_the_leader_or_gone() {
 }
 
 #[tokio::test]
-async fn a_lease_stream_carries_both_ways() {
+async fn lease_stream_is_bidirectional() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
-        |_, _| Say::Nothing,
+        |_, _| ScriptAction::Nothing,
     )
     .await;
     let client = pki.client(Role::Delivery, &[&node.address], LONG);
@@ -272,8 +278,8 @@ async fn a_lease_stream_carries_both_ways() {
         ask.send(LeaseRequest { what: Some(what) }).await.unwrap();
     }
     drop(ask);
-    let heard: Vec<_> = events.collect().await;
-    let sequences: Vec<u64> = heard
+    let received: Vec<_> = events.collect().await;
+    let sequences: Vec<u64> = received
         .into_iter()
         .map(|event| match event.unwrap().what {
             Some(lease_event::What::KeptAlive(kept)) => kept.sequence,
@@ -293,7 +299,7 @@ async fn ten_thousand_appends_are_answered_out_of_order() {
         1 => AppendOutcome::AlreadyQueued,
         _ => AppendOutcome::Full,
     };
-    let script = move |id: Ulid, _| Say::Late(outcome(id));
+    let script = move |id: Ulid, _| ScriptAction::Late(outcome(id));
     let node = start_on(
         listener,
         address,
@@ -324,13 +330,13 @@ async fn ten_thousand_appends_are_answered_out_of_order() {
 }
 
 #[tokio::test]
-async fn a_dropped_append_leaves_the_stream_to_the_others() {
+async fn cancelled_append_does_not_break_the_stream() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
         |id, _| match id.random() {
-            1 => Say::Nothing,
+            1 => ScriptAction::Nothing,
             _ => CREATED,
         },
     )

@@ -3,14 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
-use proto::client::explain;
+use proto::client::describe_status;
 use proto::tls::{Connector, endpoint};
 use proto::v1::queue_client::QueueClient as Stub;
 use proto::v1::{LeaseHello, WatchTopologyRequest};
 use proto::{NodeTls, Role};
 use tonic::Status;
 
-use crate::support::{Pki, Say, led_by, start};
+use crate::support::{Pki, ScriptAction, led_by, start};
 
 const SOON: Duration = Duration::from_secs(5);
 
@@ -30,7 +30,7 @@ async fn a_node_of_another_cluster_is_refused_on_both_sides() {
     let node = start(
         ours.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
-        |_, _| Say::Nothing,
+        |_, _| ScriptAction::Nothing,
     )
     .await;
     let client = theirs.client(Role::Edge, &[&node.address], SOON);
@@ -55,12 +55,12 @@ async fn a_node_of_another_cluster_is_refused_on_both_sides() {
 }
 
 #[tokio::test]
-async fn a_role_without_the_right_is_told_which_it_needs() {
+async fn permission_error_names_the_required_role() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
-        |_, _| Say::Nothing,
+        |_, _| ScriptAction::Nothing,
     )
     .await;
     let edge = pki.client(Role::Edge, &[&node.address], SOON);
@@ -69,7 +69,7 @@ async fn a_role_without_the_right_is_told_which_it_needs() {
         .lease(&node.address, LeaseHello::default())
         .await
         .unwrap_err();
-    let text = explain(&status);
+    let text = describe_status(&status);
     assert_eq!(status.code(), tonic::Code::PermissionDenied);
     assert!(
         text.contains("spiffe://mail/edge/client") && text.contains("role delivery"),
@@ -83,13 +83,13 @@ async fn a_client_talks_only_to_queue_nodes() {
     let node = start(
         pki.node(Role::Delivery, "x"),
         |me| led_by(me, 1, &[me]),
-        |_, _| Say::Nothing,
+        |_, _| ScriptAction::Nothing,
     )
     .await;
     let error = watch(Connector::new(pki.node(Role::Edge, "e")), &node.address)
         .await
         .unwrap_err();
-    let text = explain(&error);
+    let text = describe_status(&error);
     assert!(
         text.contains("spiffe://mail/delivery/x has the role delivery, expected queue"),
         "{text}"
@@ -101,11 +101,16 @@ async fn a_replaced_certificate_is_used_for_the_next_handshake() {
     let pki = Pki::new("mail");
     let dir = pki.issue(Role::Queue, "1");
     let tls = std::sync::Arc::new(NodeTls::load(&dir).unwrap());
-    let node = start(tls.clone(), |me| led_by(me, 1, &[me]), |_, _| Say::Nothing).await;
+    let node = start(
+        tls.clone(),
+        |me| led_by(me, 1, &[me]),
+        |_, _| ScriptAction::Nothing,
+    )
+    .await;
     let edge = pki.node(Role::Edge, "e");
     let to = |name| watch(Connector::to_node(edge.clone(), name), &node.address);
     to("1").await.unwrap();
-    let error = explain(&to("2").await.unwrap_err());
+    let error = describe_status(&to("2").await.unwrap_err());
     assert!(
         error.contains("is spiffe://mail/queue/1, expected queue node 2"),
         "{error}"
@@ -113,13 +118,13 @@ async fn a_replaced_certificate_is_used_for_the_next_handshake() {
 
     let next = pki.issue(Role::Queue, "2");
     fs::copy(next.join("tls.key"), dir.join("tls.key")).unwrap();
-    tls.look_again();
+    tls.force_recheck();
     to("1")
         .await
         .expect("a key without its certificate: the former pair stays");
 
     fs::copy(next.join("tls.crt"), dir.join("tls.crt")).unwrap();
-    tls.look_again();
+    tls.force_recheck();
     to("2").await.unwrap();
     assert_eq!(tls.identity().name, "2");
 
@@ -128,19 +133,19 @@ async fn a_replaced_certificate_is_used_for_the_next_handshake() {
     for file in ["ca.crt", "tls.crt", "tls.key"] {
         fs::copy(foreign.join(file), dir.join(file)).unwrap();
     }
-    tls.look_again();
+    tls.force_recheck();
     to("2")
         .await
         .expect("another cluster's certificate is not taken up");
 }
 
 #[tokio::test]
-async fn a_silent_connection_holds_up_nobody() {
+async fn stalled_handshakes_do_not_block_others() {
     let pki = Pki::new("mail");
     let node = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
-        |_, _| Say::Nothing,
+        |_, _| ScriptAction::Nothing,
     )
     .await;
     let mut silent = Vec::new();
@@ -155,7 +160,7 @@ async fn a_silent_connection_holds_up_nobody() {
 }
 
 #[test]
-fn files_that_do_not_belong_together_are_named() {
+fn mismatched_files_are_named_in_the_error() {
     let pki = Pki::new("mail");
     let error = NodeTls::load(pki.dir.path()).unwrap_err().to_string();
     assert!(

@@ -11,7 +11,7 @@ use wal::EntryKind;
 const ENTRY_OVERHEAD: u64 = 32;
 
 /// The entries from some index on.
-pub struct Memory {
+pub struct MemoryStorage {
     hard_state: HardState,
     members: ConfState,
     /// Index and term of the entry before the first.
@@ -19,10 +19,10 @@ pub struct Memory {
     entries: VecDeque<Entry>,
 }
 
-impl Memory {
+impl MemoryStorage {
     /// An empty log of a new cluster.
-    pub fn new(voters: impl Iterator<Item = u64>) -> Memory {
-        Memory {
+    pub fn new(voters: impl Iterator<Item = u64>) -> MemoryStorage {
+        MemoryStorage {
             hard_state: HardState::default(),
             members: ConfState::from((voters.collect::<Vec<_>>(), Vec::new())),
             before: (0, 0),
@@ -45,14 +45,14 @@ impl Memory {
     }
 
     /// Lets go of entries up to `index`.
-    pub fn forget(&mut self, index: u64) {
+    pub fn compact(&mut self, index: u64) {
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
             self.before = (entry.index, entry.term);
         }
     }
 
     /// Index and term of the last entry that is gone.
-    pub fn forgotten(&self) -> (u64, u64) {
+    pub fn last_compacted(&self) -> (u64, u64) {
         self.before
     }
 
@@ -65,7 +65,7 @@ impl Memory {
     }
 }
 
-impl Storage for Memory {
+impl Storage for MemoryStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(
             self.hard_state.clone(),

@@ -13,8 +13,8 @@ use mail::Ulid;
 use proto::client::{AppendResult, QueueClient};
 use proto::v1::{self, append_request::What};
 
-use super::{Options, PATIENCE, SHARDS};
-use crate::GoOn;
+use super::{Options, SHARDS, TIMEOUT};
+use crate::KeepRunning;
 
 /// Seven days less an hour, so that nothing expires during the run.
 const AGE_MS: u64 = 167 * 3_600_000;
@@ -28,7 +28,7 @@ const IN_FLIGHT: u64 = 256;
 ///
 /// The store ignores entries that it already has. So the events take only half as many entries as
 /// [`queue()`] will append, and the node records mail again by the time it is measured.
-pub fn history(directory: &Path, options: &Options, go_on: &GoOn) -> Result<Event> {
+pub fn history(directory: &Path, options: &Options, go_on: &KeepRunning) -> Result<Event> {
     std::fs::remove_dir_all(directory)?;
     let store = Store::open(directory)?;
     let entries = (options.appends() / u64::from(SHARDS) / 2).max(1);
@@ -87,8 +87,8 @@ pub fn history(directory: &Path, options: &Options, go_on: &GoOn) -> Result<Even
             store.append(shard, index..=index, events);
         }
         if index == entries || end - synced >= SYNC_MESSAGES {
-            ensure!(go_on.yes(), "interrupted");
-            ensure!(store.sync(PATIENCE), "the history cannot be written");
+            ensure!(go_on.is_set(), "interrupted");
+            ensure!(store.sync(TIMEOUT), "the history cannot be written");
             synced = end;
         }
     }
@@ -102,7 +102,7 @@ pub fn history(directory: &Path, options: &Options, go_on: &GoOn) -> Result<Even
 
 /// Appends the backlog, and returns the id of one of its messages. The items are held, because
 /// attempts to deliver them would take the CPU from the mail that is measured.
-pub async fn queue(client: &QueueClient, options: &Options, go_on: &GoOn) -> Result<Ulid> {
+pub async fn queue(client: &QueueClient, options: &Options, go_on: &KeepRunning) -> Result<Ulid> {
     let body = Bytes::from_static(b"Subject: backlog\r\n\r\nHello\r\n");
     let item = |number: u64| {
         let destination = format!("d{}.test", number % options.destinations);
@@ -117,7 +117,7 @@ pub async fn queue(client: &QueueClient, options: &Options, go_on: &GoOn) -> Res
         }
     };
     let append = async |number: u64| -> Result<Ulid> {
-        ensure!(go_on.yes(), "interrupted");
+        ensure!(go_on.is_set(), "interrupted");
         let id = client.new_message_id(wall_ms(), rand::random());
         let mut append = message(id, "", &body);
         let items = number * options.items_per_message..(number + 1) * options.items_per_message;

@@ -9,14 +9,14 @@ use anyhow::{Result, ensure};
 use events::Reason;
 use mail::{Destination, Digest, Ulid};
 use queue::{
-    Append, Command, ExpressGrant, GrantBatch, ItemFacts, ItemId, LeaseSessionId, LogEntry,
-    MemoryRows, MessageFacts, OpenSession, Origin, RecipientResult, SettleItem, Timestamp, Token,
-    Verdict, Window,
+    Append, Command, ExpressGrant, GrantBatch, ItemFacts, ItemId, LeaseBatch, LeaseSessionId,
+    LeaseToken, LogEntry, MemoryRows, MessageFacts, OpenSession, Origin, RecipientResult,
+    SettleItem, Timestamp, Verdict,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::GoOn;
+use crate::KeepRunning;
 
 const HOUR_MS: u64 = 3_600_000;
 /// The mail begins this long ago: seven days, less an hour so that nothing expires during the run.
@@ -59,7 +59,7 @@ pub struct Week {
 }
 
 impl Mail {
-    fn draw(rng: &mut StdRng, number: u64, time_ms: u64) -> Mail {
+    fn generate(rng: &mut StdRng, number: u64, time_ms: u64) -> Mail {
         let rank = (DOMAINS + 1.0).powf(rng.random()) as u32;
         let (domain, tenant) = (
             format!("domain{rank}.example"),
@@ -105,7 +105,7 @@ impl Mail {
                 dsn: Vec::new(),
             }],
             size: rng.random_range(2_000..60_000),
-            digest: Digest::of(b""),
+            digest: Digest::compute(b""),
             head: None,
             header_size: 500,
             eight_bit: false,
@@ -138,7 +138,7 @@ impl Mail {
     }
 
     /// A deferral if there is a time to `retry`, and otherwise the end.
-    fn settle(&self, rng: &mut StdRng, token: Token, retry: Option<Timestamp>) -> Command {
+    fn settle(&self, rng: &mut StdRng, token: LeaseToken, retry: Option<Timestamp>) -> Command {
         let (verdict, code, enhanced, text) = match (retry, self.bounced) {
             (Some(_), _) => (
                 Verdict::Deferred,
@@ -227,7 +227,7 @@ impl<'a> Shard<'a> {
     }
 
     /// Returns the token of the entry's grants.
-    fn apply(&mut self, time: Timestamp, command: Command) -> Token {
+    fn apply(&mut self, time: Timestamp, command: Command) -> LeaseToken {
         self.index += 1;
         let mut events = Vec::new();
         queue::apply_with_events(
@@ -239,12 +239,12 @@ impl<'a> Shard<'a> {
         );
         self.store
             .append(self.number, self.index..=self.index, events);
-        Token(self.index)
+        LeaseToken(self.index)
     }
 }
 
 /// Writes that many finished messages into an empty store.
-pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &GoOn) -> Result<Week> {
+pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &KeepRunning) -> Result<Week> {
     let rng = &mut StdRng::seed_from_u64(1);
     let start = Timestamp(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64 - AGE_MS);
     let mut shards: Vec<_> = (0..shard_count)
@@ -252,11 +252,11 @@ pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &GoOn) -> Re
         .collect();
     let mut week = Week::default();
     // Attempts by the time of their result. A second attempt has no token yet.
-    let mut attempts: BTreeMap<(Timestamp, Ulid), (Mail, Option<Token>)> = BTreeMap::new();
+    let mut attempts: BTreeMap<(Timestamp, Ulid), (Mail, Option<LeaseToken>)> = BTreeMap::new();
     let arrival = |number: u64| start.plus((AGE_MS - 2 * RETRY_MS) * number / messages);
     for number in 0..messages {
         let (now, is_last) = (arrival(number), number + 1 == messages);
-        let mail = Mail::draw(rng, number, now.0);
+        let mail = Mail::generate(rng, number, now.0);
         let counts = week.domains.entry(mail.domain.clone()).or_default();
         for (count, happens) in
             counts
@@ -289,9 +289,9 @@ pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &GoOn) -> Re
                 }];
                 shard.apply(
                     now,
-                    Command::Window(Window {
+                    Command::LeaseBatch(LeaseBatch {
                         grants,
-                        ..Window::default()
+                        ..LeaseBatch::default()
                     }),
                 )
             });
@@ -299,7 +299,7 @@ pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &GoOn) -> Re
             attempts.extend(retry.map(|due| ((due, id), (mail, None))));
         }
         if is_last || number.is_multiple_of(SYNC_MESSAGES) {
-            ensure!(go_on.yes(), "interrupted");
+            ensure!(go_on.is_set(), "interrupted");
             ensure!(
                 store.sync(SYNC_TIMEOUT),
                 "the history cannot be written; check the disk of --dir"

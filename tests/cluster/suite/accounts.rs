@@ -10,10 +10,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::kubernetes::{IMAGE, Kubernetes, World};
+use harness::kubernetes::{ExternalMailServer, IMAGE, Kubernetes};
 use serde_json::json;
 
-use crate::relay::{Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT};
 
 /// Namespace of the application.
 const SHOP: &str = "shop";
@@ -113,8 +113,8 @@ fn write_secret(cluster: &Kubernetes, password: &str, previous: Option<&str>) ->
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "smtp", "namespace": SHOP}, "stringData": texts,
     });
     // Not applied: a key that is left out would stay, because it came by another field.
-    let written = cluster.feed(&["replace", "-f", "-"], &secret.to_string());
-    written.or_else(|_| cluster.feed(&["create", "-f", "-"], &secret.to_string()))
+    let written = cluster.kubectl_with_stdin(&["replace", "-f", "-"], &secret.to_string());
+    written.or_else(|_| cluster.kubectl_with_stdin(&["create", "-f", "-"], &secret.to_string()))
 }
 
 /// An account of the application's namespace; `by`: the field that says how it logs in, and its value.
@@ -139,9 +139,9 @@ fn domain(namespace: &str, name: &str) -> String {
 }
 
 /// Waits until every edge says this to an application that logs in with the password.
-fn every_edge_says(relay: &Relay<'_>, password: &str, code: &str) -> Result<()> {
+fn wait_for_login_reply(relay: &Relay<'_>, password: &str, code: &str) -> Result<()> {
     let what = format!("every edge says {code}");
-    relay.until(&what, SOON, || {
+    relay.until(&what, SHORT_TIMEOUT, || {
         for pod in relay.pods("edgepool")? {
             let application = application(relay.edge_at(&pod)?, password);
             let answer = application.log_in()?;
@@ -161,16 +161,16 @@ fn application(server: SocketAddr, password: &str) -> Application {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn an_application_sends_with_its_password_while_that_changes_and_as_nobody_else() {
+fn account_survives_password_rotation_and_cannot_spoof() {
     crate::in_namespace(SHOP, |cluster| {
         let relay = Relay::ready(cluster)?;
-        let world = World::start()?;
+        let world = ExternalMailServer::start()?;
         cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n")?;
         let open = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
-        relay.change("relaycluster", &json!({"access": open}))?;
+        relay.patch_spec("relaycluster", &json!({"access": open}))?;
         // The chart's own listener, so that no node starts anew.
         let listener = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "auth": "Optional"});
-        relay.change("edgepool", &json!({"listeners": [listener]}))?;
+        relay.patch_spec("edgepool", &json!({"listeners": [listener]}))?;
         write_secret(cluster, "first", None)?;
         let declared = [domain(SHOP, "shop"), domain("mail", "other")];
         let (secret, pod) = (("secretName", "smtp"), ("serviceAccountName", "default"));
@@ -181,50 +181,54 @@ fn an_application_sends_with_its_password_while_that_changes_and_as_nobody_else(
         ];
         let declared = [declared.as_slice(), &accounts].concat();
         cluster.apply(&declared.join("\n---\n"))?;
-        every_edge_says(&relay, "first", "250")?;
-        every_edge_says(&relay, "wrong", "535")?;
+        wait_for_login_reply(&relay, "first", "250")?;
+        wait_for_login_reply(&relay, "wrong", "535")?;
 
-        let sent = goes_on_while_the_password_changes(&relay)?;
-        world.mailbox("anna", sent, SOON)?;
-        sends_as_nobody_else(&relay)?;
+        let sent = send_during_password_rotation(&relay)?;
+        world.mailbox("anna", sent, SHORT_TIMEOUT)?;
+        assert_foreign_senders_rejected(&relay)?;
         pods_log_in_with_their_tokens(&relay)?;
         a_pod_sends_with_its_projected_token(&relay)?;
-        world.mailbox("anna", sent + 1, SOON)?;
+        world.mailbox("anna", sent + 1, SHORT_TIMEOUT)?;
 
         cluster.kubectl(&["-n", SHOP, "delete", "secret", "smtp"])?;
-        every_edge_says(&relay, "second", "535")?;
+        wait_for_login_reply(&relay, "second", "535")?;
         let path = "{.status.conditions[?(@.type=='Ready')].message}";
-        let said = cluster.field(SHOP, "submissionaccount/app", path)?;
-        ensure!(said.contains("no Secret smtp"), "{said}");
+        let status = cluster.field(SHOP, "submissionaccount/app", path)?;
+        ensure!(status.contains("no Secret smtp"), "{status}");
         // Last, because its early logins fail and count against this address.
         time_a_new_account(&relay)
     })
 }
 
 /// The application sends without a pause while its password is followed by another. Gives how many messages it sent.
-fn goes_on_while_the_password_changes(relay: &Relay<'_>) -> Result<usize> {
+fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
     let (server, cluster) = (relay.edge()?, relay.cluster);
     let password = Mutex::new("first".to_owned());
     let (over, answers) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let change = || {
         write_secret(cluster, "second", Some("first"))?;
         let start = Instant::now();
-        every_edge_says(relay, "second", "250")?;
+        wait_for_login_reply(relay, "second", "250")?;
         eprintln!(
             "a changed password is good at every edge after {:?}",
             start.elapsed()
         );
-        every_edge_says(relay, "first", "250")?;
+        wait_for_login_reply(relay, "first", "250")?;
         *password.lock().expect("nobody panics with it") = "second".into();
         // What is under way with the former one.
         let count = || answers.lock().expect("nobody panics with it").len();
         let before = count();
-        relay.until("the application has the new password", SOON, || {
-            ensure!(count() > before + 1, "{} messages", count());
-            Ok(())
-        })?;
+        relay.until(
+            "the application has the new password",
+            SHORT_TIMEOUT,
+            || {
+                ensure!(count() > before + 1, "{} messages", count());
+                Ok(())
+            },
+        )?;
         write_secret(cluster, "second", None)?;
-        every_edge_says(relay, "first", "535")
+        wait_for_login_reply(relay, "first", "535")
     };
     let changed = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -252,7 +256,7 @@ fn goes_on_while_the_password_changes(relay: &Relay<'_>) -> Result<usize> {
 }
 
 /// The domain of another namespace is refused in the envelope, in From, and in the status of an account that names it.
-fn sends_as_nobody_else(relay: &Relay<'_>) -> Result<()> {
+fn assert_foreign_senders_rejected(relay: &Relay<'_>) -> Result<()> {
     let application = application(relay.edge()?, "second");
     let (own, other) = ("orders@shop.test", "boss@other.test");
     for (sender, author) in [(other, other), (other, own), (own, other), ("", other)] {
@@ -260,11 +264,11 @@ fn sends_as_nobody_else(relay: &Relay<'_>) -> Result<()> {
         ensure!(answer.starts_with("55"), "{sender}, {author}: {answer}");
     }
     let of = ".status.conditions[?(@.type=='Accepted')]";
-    let said = format!("{{{of}.status}} {{{of}.reason}}");
-    let said = relay
+    let status = format!("{{{of}.status}} {{{of}.reason}}");
+    let status = relay
         .cluster
-        .field(SHOP, "submissionaccount/thief", &said)?;
-    ensure!(said == "False SenderNotAllowed", "{said}");
+        .field(SHOP, "submissionaccount/thief", &status)?;
+    ensure!(status == "False SenderNotAllowed", "{status}");
     Ok(())
 }
 
@@ -324,7 +328,7 @@ fn a_pod_sends_with_its_projected_token(relay: &Relay<'_>) -> Result<()> {
     });
     cluster.apply(&trusted.to_string())?;
     cluster.apply(&pod.to_string())?;
-    let phase = relay.until("the pod has ended", SOON, || {
+    let phase = relay.until("the pod has ended", SHORT_TIMEOUT, || {
         let phase = cluster.field(SHOP, "pod/send", "{.status.phase}")?;
         ensure!(phase == "Succeeded" || phase == "Failed", "{phase}");
         Ok(phase)

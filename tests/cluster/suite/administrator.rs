@@ -9,15 +9,15 @@ const PAGE: &str = "docs/kubernetes.md";
 const SECTION: &str = "\n## Questions to the queue\n";
 
 /// What a command of `postroad` answers, asked of the relay's queue.
-pub fn ask(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
+pub fn run_command(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
     // A run that was interrupted may have left one.
-    dismiss(relay)?;
+    clean_up(relay)?;
     let outcome = certificate(relay).and_then(|()| in_a_pod(relay, command));
-    dismiss(relay)?;
+    clean_up(relay)?;
     outcome
 }
 
-fn dismiss(relay: &Relay<'_>) -> Result<()> {
+fn clean_up(relay: &Relay<'_>) -> Result<()> {
     for object in ["pod/ask", "secret/postroad-admin"] {
         relay.kubectl(&["delete", object, "--ignore-not-found", "--now"])?;
     }
@@ -29,7 +29,7 @@ fn certificate(relay: &Relay<'_>) -> Result<()> {
     let test = std::env::current_exe()?;
     let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
     let files = tempfile::tempdir()?;
-    let lines = readme::block_of(PAGE, SECTION, 0)?;
+    let lines = readme::shell_block(PAGE, SECTION, 0)?;
     let lines = format!(
         "cd {}; PATH={}:$PATH\n{lines}",
         files.path().display(),
@@ -39,7 +39,7 @@ fn certificate(relay: &Relay<'_>) -> Result<()> {
 }
 
 fn in_a_pod(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
-    let lines = readme::block_of(PAGE, SECTION, 1)?;
+    let lines = readme::shell_block(PAGE, SECTION, 1)?;
     let (function, _) = lines
         .rsplit_once("\nask ")
         .context("the block ends with a question")?;
@@ -51,11 +51,11 @@ fn in_a_pod(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_queue_answers_as_the_manual_says() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
-        let summary = ask(&relay, &["queue", "summary"])?;
+        let summary = run_command(&relay, &["queue", "summary"])?;
         ensure!(summary.contains(" messages; items: "), "{summary}");
-        let status = ask(&relay, &["config", "status"])?;
+        let status = run_command(&relay, &["config", "status"])?;
         ensure!(status.contains("WRITER"), "{status}");
         Ok(())
     });

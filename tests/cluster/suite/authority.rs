@@ -8,23 +8,23 @@ use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use serde_json::json;
 
-use crate::readme::block_of;
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::readme::shell_block;
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp::Session;
 use crate::traffic::Traffic;
 use crate::{administrator, operator};
 
 /// Those that have the new CA and those that do not yet open no connections to one another; those that stand go on.
-const BETWEEN: Duration = Duration::from_secs(60);
+const MAX_DISRUPTION: Duration = Duration::from_secs(60);
 /// When the CA ends, in the cluster's status.
-const ENDS: &str = "{.status.caNotAfter}";
+const CA_EXPIRY_PATH: &str = "{.status.caNotAfter}";
 const PAGE: &str = "docs/certificates.md";
 const CONDITION: &str = "{.status.conditions[?(@.type=='CertificateAuthorityReady')]}";
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_session() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "rotation")?;
         let containers = || of_pods(&relay, "status.containerStatuses[0].containerID");
@@ -47,37 +47,37 @@ fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_sessi
                 let verdict = proto::tls::verify_leaf(&bundle, &leaf, SystemTime::now());
                 ensure!(verdict.is_err(), "a pod still trusts the previous CA");
             }
-            let answer = held.say(command)?;
+            let answer = held.command(command)?;
             ensure!(answer.starts_with("250"), "the open session: {answer}");
         }
-        held.say("QUIT")?;
-        traffic.passes(20)?;
-        traffic.never_failed()?;
+        held.command("QUIT")?;
+        traffic.wait_for_acks(20)?;
+        traffic.check_no_failures()?;
         ensure!(containers()? == before, "a container was restarted");
 
         for pool in ["queuepool", "edgepool"] {
             let pods = relay.pods(pool)?;
             relay.kubectl(&["delete", "pod", &pods[0]])?;
-            relay.scaled(pool, pods.len())?;
+            relay.wait_for_replicas(pool, pods.len())?;
         }
         // The operator's own client has followed: a new domain reaches the edges.
         crate::traffic::declare(&relay, "rotated", 25)?;
-        traffic.end(BETWEEN)
+        traffic.end(MAX_DISRUPTION)
     });
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn an_own_ca_comes_and_goes_while_the_operator_dies_after_each_step() {
-    crate::explained("mail", |cluster| {
+fn user_ca_is_added_and_removed_despite_operator_crashes() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "own-ca")?;
-        relay.change(
+        relay.patch_spec(
             "relaycluster",
             &json!({"internalTLS": {"caSecretName": "missing"}}),
         )?;
-        let show = block_of(PAGE, "\n## When a rotation waits\n", 0)?;
-        relay.until("the missing Secret is reported", SOON, || {
+        let show = shell_block(PAGE, "\n## When a rotation waits\n", 0)?;
+        relay.until("the missing Secret is reported", SHORT_TIMEOUT, || {
             let message = cluster.shell(&show)?;
             ensure!(message.contains("does not exist"), "{message}");
             Ok(())
@@ -86,23 +86,23 @@ fn an_own_ca_comes_and_goes_while_the_operator_dies_after_each_step() {
         run_in(
             &relay,
             dir.path(),
-            &block_of(PAGE, "\n## Use your own CA\n", 0)?,
+            &shell_block(PAGE, "\n## Use your own CA\n", 0)?,
         )?;
-        relay.until("the own CA signs", COMES_UP, || {
-            signs(&relay, "Mail relay CA")
+        relay.until("the own CA signs", STARTUP_TIMEOUT, || {
+            check_issuer(&relay, "Mail relay CA")
         })?;
-        let summary = administrator::ask(&relay, &["queue", "summary"])?;
+        let summary = administrator::run_command(&relay, &["queue", "summary"])?;
         ensure!(summary.contains(" messages; items: "), "{summary}");
 
-        operator::runs_with(&relay, "POSTROAD_FAIL_POINTS=ca-step")?;
+        operator::restart_with_env(&relay, "POSTROAD_FAIL_POINTS=ca-step")?;
         let writes = std::cell::Cell::new(0);
-        relay.change(
+        relay.patch_spec(
             "relaycluster",
             &json!({"internalTLS": {"caSecretName": null}}),
         )?;
-        relay.until("a generated CA signs", COMES_UP * 2, || {
-            writes.set(writes.get() + operator::deaths(&relay)?.len());
-            signs(&relay, "Postroad CA")
+        relay.until("a generated CA signs", STARTUP_TIMEOUT * 2, || {
+            writes.set(writes.get() + operator::take_crash_points(&relay)?.len());
+            check_issuer(&relay, "Postroad CA")
         })?;
         // The operator that was being replaced may have made the first of the four writes.
         ensure!(
@@ -111,15 +111,15 @@ fn an_own_ca_comes_and_goes_while_the_operator_dies_after_each_step() {
             writes.get()
         );
         relay.kubectl(&["delete", "secret", "own-ca"])?;
-        traffic.never_failed()?;
-        traffic.end(BETWEEN)
+        traffic.check_no_failures()?;
+        traffic.end(MAX_DISRUPTION)
     });
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn an_invalid_pool_does_not_hold_up_a_rotation() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let before = relay.field("edgepool/postroad", "{.spec.listeners}")?;
         let before: serde_json::Value = serde_json::from_str(&before)?;
@@ -127,10 +127,10 @@ fn an_invalid_pool_does_not_hold_up_a_rotation() {
             {"name": "a", "protocol": "SMTP", "port": 25, "tls": {"issuerRef": {"name": "a"}}},
             {"name": "b", "protocol": "SMTP", "port": 26, "tls": {"issuerRef": {"name": "b"}}},
         ]);
-        relay.change("edgepool", &json!({"listeners": two_issuers}))?;
-        relay.wait("edgepool/postroad", "condition=Stalled", SOON)?;
+        relay.patch_spec("edgepool", &json!({"listeners": two_issuers}))?;
+        relay.wait("edgepool/postroad", "condition=Stalled", SHORT_TIMEOUT)?;
         let outcome = rotate(&relay);
-        relay.change("edgepool", &json!({"listeners": before}))?;
+        relay.patch_spec("edgepool", &json!({"listeners": before}))?;
         outcome
     });
 }
@@ -140,7 +140,7 @@ pub fn rotate(relay: &Relay<'_>) -> Result<()> {
     let start = Instant::now();
     let done = relay
         .cluster
-        .shell(&block_of(PAGE, "\n## Rotate the CA\n", 0)?);
+        .shell(&shell_block(PAGE, "\n## Rotate the CA\n", 0)?);
     done.with_context(|| {
         relay
             .field("relaycluster/postroad", CONDITION)
@@ -151,7 +151,7 @@ pub fn rotate(relay: &Relay<'_>) -> Result<()> {
 }
 
 /// Checks that the edges' certificate is from a CA of this name, and that no rotation is under way.
-pub fn signs(relay: &Relay<'_>, name: &str) -> Result<()> {
+pub fn check_issuer(relay: &Relay<'_>, name: &str) -> Result<()> {
     let leaf = tempfile::NamedTempFile::new()?;
     fs::write(&leaf, certificate_in(relay, "postroad-edge-node-tls")?)?;
     let issuer = run(std::process::Command::new("openssl")
@@ -191,7 +191,7 @@ fn mounted(relay: &Relay<'_>, uids: &str, file: &str) -> Result<Vec<String>> {
             "kubelet/pods/{uid}/volumes/kubernetes.io~projected/pki/{file}"
         ));
         // A read can meet the kubelet while it swaps the directory.
-        relay.until("the file is mounted", SOON, || {
+        relay.until("the file is mounted", SHORT_TIMEOUT, || {
             Ok(fs::read_to_string(&path)?)
         })
     };
@@ -216,16 +216,16 @@ fn all_trust_each_other(relay: &Relay<'_>, uids: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_ca_that_is_taken_away_is_replaced_at_every_node_under_load() {
-    crate::explained("mail", |cluster| {
+fn deleted_ca_is_replaced_on_every_node_under_load() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "authority")?;
-        let before = relay.field("relaycluster/postroad", ENDS)?;
+        let before = relay.field("relaycluster/postroad", CA_EXPIRY_PATH)?;
         ensure!(!before.is_empty(), "the status says no end of the CA");
         let start = Instant::now();
         relay.kubectl(&["delete", "secret", "postroad-ca"])?;
-        relay.until("there is another CA", SOON, || {
-            let after = relay.field("relaycluster/postroad", ENDS)?;
+        relay.until("there is another CA", SHORT_TIMEOUT, || {
+            let after = relay.field("relaycluster/postroad", CA_EXPIRY_PATH)?;
             ensure!(after != before, "{after}");
             Ok(())
         })?;
@@ -234,7 +234,7 @@ fn a_ca_that_is_taken_away_is_replaced_at_every_node_under_load() {
         let ends = proto::pki::not_after(pem.as_bytes()).context("no certificate")?;
         for pool in ["edgepool", "deliverypool", "queuepool"] {
             for pod in relay.pods(pool)? {
-                relay.until(&format!("{pod} trusts the new CA"), COMES_UP, || {
+                relay.until(&format!("{pod} trusts the new CA"), STARTUP_TIMEOUT, || {
                     let found = trusted_until(&relay, &pod)?;
                     ensure!(found == ends, "{found}");
                     Ok(())
@@ -243,16 +243,16 @@ fn a_ca_that_is_taken_away_is_replaced_at_every_node_under_load() {
         }
         eprintln!("every node has the new CA after {:?}", start.elapsed());
         for pool in ["edgepool", "deliverypool"] {
-            relay.scaled(pool, 2)?;
+            relay.wait_for_replicas(pool, 2)?;
         }
-        relay.scaled("queuepool", 3)?;
+        relay.wait_for_replicas("queuepool", 3)?;
         let members = "{.status.members[*].certificateNotAfter}";
         let members = relay.field("queuepool/postroad", members)?;
         ensure!(members.split(' ').count() == 3, "{members}");
         // A node that comes now speaks to those that were there.
         relay.scale("edgepool", 3)?;
-        relay.scaled("edgepool", 3)?;
-        traffic.end(BETWEEN)
+        relay.wait_for_replicas("edgepool", 3)?;
+        traffic.end(MAX_DISRUPTION)
     });
 }
 

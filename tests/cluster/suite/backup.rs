@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use harness::kubernetes::World;
+use harness::kubernetes::ExternalMailServer;
 use serde_json::json;
 
-use crate::dkim::{CLOCK, Domain, NETWORK, ZONE};
+use crate::dkim::{CLOCK_ANNOTATION, Domain, NETWORK, ZONE};
 use crate::readme::section;
-use crate::relay::{COMES_UP, POD_PORT, Relay, SOON};
+use crate::relay::{POD_PORT, Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::terminal::Terminal;
 use crate::{operator, smtp};
 
@@ -43,13 +43,13 @@ kubectl --namespace backup create secret generic own --from-literal=password=kep
 fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
     crate::in_namespace(NAMESPACE, |cluster| {
         let relay = Relay::ready(cluster)?;
-        operator::runs_with(&relay, operator::TEST_CLOCK)?;
+        operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
         let terminal = Terminal::open(cluster, &["jq"])?;
         let follow = |heading: &str| -> Result<String> {
             terminal.run(&section(PAGE, heading)?.replace("namespace mail", "namespace backup"))
         };
         let field = |object: &str, path: &str| cluster.field(NAMESPACE, object, path);
-        let world = World::start()?;
+        let world = ExternalMailServer::start()?;
         let name = format!("saved.{ZONE}");
         let domain = Domain {
             relay: &relay,
@@ -65,13 +65,13 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         ))?;
         let declared = json!({
             "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain",
-            "metadata": {"name": "saved", "namespace": NAMESPACE, "annotations": {CLOCK.0: CLOCK.1}},
+            "metadata": {"name": "saved", "namespace": NAMESPACE, "annotations": {CLOCK_ANNOTATION.0: CLOCK_ANNOTATION.1}},
             "spec": {"domain": name, "outbound": {"networks": [NETWORK]}},
         });
         cluster.apply(&declared.to_string())?;
         domain.publish(&mut server, &domain.records_in(NAMESPACE, 2)?);
         let active = || {
-            cluster.until("two keys sign", COMES_UP, || {
+            cluster.until("two keys sign", STARTUP_TIMEOUT, || {
                 let text = field("relaydomain/saved", "{.status.activeSelectors[*]}")?;
                 let selectors: BTreeSet<String> =
                     text.split_whitespace().map(str::to_owned).collect();
@@ -83,7 +83,7 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         // On the real clock, a key that starts over waits for an hour.
         terminal.run(&format!(
             "kubectl -n backup annotate relaydomain/saved {}-",
-            CLOCK.0
+            CLOCK_ANNOTATION.0
         ))?;
 
         follow("Back up")?;
@@ -100,12 +100,12 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         let edge = SocketAddr::new(address.parse()?, POD_PORT);
         let from = format!("alice@{name}");
         let message = format!("From: {from}\r\nSubject: restored\r\n\r\nOne line.");
-        cluster.until("the relay accepts mail", SOON, || {
+        cluster.until("the relay accepts mail", SHORT_TIMEOUT, || {
             let answer = smtp::send(edge, &from, "anna@world.test", &message)?;
             ensure!(answer.starts_with("250"), "{answer}");
             Ok(())
         })?;
-        let signers = domain.verified("anna", 1)?;
+        let signers = domain.verify_last_message("anna", 1)?;
         ensure!(signers == before, "{signers:?} signed, not {before:?}");
         Ok(())
     });

@@ -8,9 +8,9 @@ use anyhow::{Result, ensure};
 use harness::child::{Process, run};
 use serde_json::json;
 
-use crate::authority::{certificate_in, run_in, signs};
-use crate::readme::block_of;
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::authority::{certificate_in, check_issuer, run_in};
+use crate::readme::shell_block;
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp::Session;
 
 const PAGE: &str = "docs/certificates.md";
@@ -43,24 +43,24 @@ spec: {isCA: true, commonName: Nodes, secretName: nodes, issuerRef: {name: mail-
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let (dir, section) = (tempfile::tempdir()?, "\n## Without a certificate\n");
-        says(&relay, "SelfSigned")?;
-        run_in(&relay, dir.path(), &block_of(PAGE, section, 0)?)?;
+        wait_for_condition(&relay, "SelfSigned")?;
+        run_in(&relay, dir.path(), &shell_block(PAGE, section, 0)?)?;
         let trusted = dir.path().join("relay.crt");
-        verifies(&relay, &trusted, SERVICE)?;
+        wait_for_valid_certificate(&relay, &trusted, SERVICE)?;
 
-        cluster.shell(&block_of(PAGE, section, 1)?)?;
-        relay.scaled("edgepool", 2)?;
+        cluster.shell(&shell_block(PAGE, section, 1)?)?;
+        relay.wait_for_replicas("edgepool", 2)?;
         // Without the field this is a pool as an older operator leaves it.
-        relay.change("edgepool", &json!({"selfSignedCertificate": null}))?;
-        relay.scaled("edgepool", 2)?;
-        let answer = Session::open(relay.edge()?)?.say("STARTTLS")?;
+        relay.patch_spec("edgepool", &json!({"selfSignedCertificate": null}))?;
+        relay.wait_for_replicas("edgepool", 2)?;
+        let answer = Session::open(relay.edge()?)?.command("STARTTLS")?;
         ensure!(answer.starts_with('5'), "STARTTLS: {answer}");
 
-        relay.change("edgepool", &json!({"selfSignedCertificate": true}))?;
-        verifies(&relay, &trusted, SERVICE)?;
+        relay.patch_spec("edgepool", &json!({"selfSignedCertificate": true}))?;
+        wait_for_valid_certificate(&relay, &trusted, SERVICE)?;
 
         // A foreign Secret under that name stops the pool's changes, but not the renewal of its node certificate.
         let (own, node) = (
@@ -69,71 +69,77 @@ fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
         );
         relay.kubectl(&["label", own, "postroad.dev/pool-"])?;
         relay.kubectl(&["delete", node])?;
-        relay.change("edgepool", &json!({"selfSignedCertificate": null}))?;
-        relay.until("the node certificate is back", SOON, || {
+        relay.patch_spec("edgepool", &json!({"selfSignedCertificate": null}))?;
+        relay.until("the node certificate is back", SHORT_TIMEOUT, || {
             relay.kubectl(&["get", node]).map(drop)
         })?;
         relay.kubectl(&["label", own, "postroad.dev/pool=postroad"])?;
-        relay.change("edgepool", &json!({"selfSignedCertificate": true}))?;
-        relay.scaled("edgepool", 2).map(drop)
+        relay.patch_spec("edgepool", &json!({"selfSignedCertificate": true}))?;
+        relay.wait_for_replicas("edgepool", 2).map(drop)
     });
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up, and builds cert-manager once"]
-fn cert_manager_that_is_installed_later_issues_for_clients_and_provides_the_ca() {
-    crate::explained("mail", |cluster| {
+fn late_cert_manager_issues_smtp_certificate_and_ca() {
+    crate::with_diagnostics("mail", |cluster| {
         let built = run(&mut cluster.script("cert-manager/build"))?;
         let (crds, program) = (
             format!("{}/crds", built.trim()),
             format!("{}/controller", built.trim()),
         );
         let relay = Relay::ready(cluster)?;
-        cluster.shell(&block_of(PAGE, "\n## Certificates from cert-manager\n", 0)?)?;
-        says(&relay, "cert-manager is not installed")?;
+        cluster.shell(&shell_block(
+            PAGE,
+            "\n## Certificates from cert-manager\n",
+            0,
+        )?)?;
+        wait_for_condition(&relay, "cert-manager is not installed")?;
         let dir = tempfile::tempdir()?;
         let trusted = dir.path().join("trusted.crt");
         fs::write(
             &trusted,
             certificate_in(&relay, "postroad-edge-self-signed-tls")?,
         )?;
-        verifies(&relay, &trusted, "mail.example.com")?;
+        wait_for_valid_certificate(&relay, &trusted, "mail.example.com")?;
 
         cluster.kubectl(&["apply", "--server-side", "-f", &crds])?;
-        relay.until("the issuers exist", SOON, || cluster.apply(ISSUERS))?;
-        says(&relay, "has not issued")?;
+        relay.until("the issuers exist", SHORT_TIMEOUT, || {
+            cluster.apply(ISSUERS)
+        })?;
+        wait_for_condition(&relay, "has not issued")?;
         let controller = Process::start(
             "cert-manager",
             Command::new(program).env("KUBECONFIG", cluster.dir.join("admin.conf")),
         )?;
-        says(&relay, "AsDeclared")?;
+        wait_for_condition(&relay, "AsDeclared")?;
         fs::write(&trusted, certificate_in(&relay, "company")?)?;
-        verifies(&relay, &trusted, "mail.example.com")?;
+        wait_for_valid_certificate(&relay, &trusted, "mail.example.com")?;
 
         let pods = relay.pods("edgepool")?;
-        relay.change(
+        relay.patch_spec(
             "relaycluster",
             &json!({"internalTLS": {"caSecretName": "nodes"}}),
         )?;
-        relay.until("the intermediate signs", COMES_UP, || {
-            signs(&relay, "Nodes")
+        relay.until("the intermediate signs", STARTUP_TIMEOUT, || {
+            check_issuer(&relay, "Nodes")
         })?;
         // cert-manager issues both again: another CA in the same Secret, and another certificate for clients.
         relay.kubectl(&["delete", "secret", ISSUED])?;
         let renamed = json!({"spec": {"commonName": "Renewed"}}).to_string();
         relay.kubectl(&["patch", "certificate/nodes", "--type=merge", "-p", &renamed])?;
-        relay.until("the renewed intermediate signs", COMES_UP, || {
-            signs(&relay, "Renewed")
+        relay.until("the renewed intermediate signs", STARTUP_TIMEOUT, || {
+            check_issuer(&relay, "Renewed")
         })?;
-        verifies(&relay, &trusted, "mail.example.com")?;
+        wait_for_valid_certificate(&relay, &trusted, "mail.example.com")?;
         ensure!(relay.pods("edgepool")? == pods, "a renewal replaced pods");
 
         // This takes both fields away again.
         let relay = Relay::ready(cluster)?;
         let left = relay.kubectl(&["get", "certificates", "-o", "name"])?;
         ensure!(!left.contains(ISSUED), "{left}");
-        relay.until("a generated CA signs", COMES_UP, || {
-            signs(&relay, "Postroad CA")
+        relay.until("a generated CA signs", STARTUP_TIMEOUT, || {
+            check_issuer(&relay, "Postroad CA")
         })?;
         drop(controller);
         cluster.kubectl(&["delete", "-f", &crds])?;
@@ -144,8 +150,8 @@ fn cert_manager_that_is_installed_later_issues_for_clients_and_provides_the_ca()
 }
 
 /// Waits until the condition `CertificatesReady` contains a text.
-fn says(relay: &Relay<'_>, text: &str) -> Result<()> {
-    relay.until(text, COMES_UP, || {
+fn wait_for_condition(relay: &Relay<'_>, text: &str) -> Result<()> {
+    relay.until(text, STARTUP_TIMEOUT, || {
         let condition = relay.field("edgepool/postroad", CONDITION)?;
         ensure!(condition.contains(text), "{condition}");
         Ok(())
@@ -153,9 +159,9 @@ fn says(relay: &Relay<'_>, text: &str) -> Result<()> {
 }
 
 /// Waits until OpenSSL accepts every edge's certificate for a name.
-fn verifies(relay: &Relay<'_>, trusted: &Path, name: &str) -> Result<()> {
-    relay.scaled("edgepool", 2)?;
-    relay.until("every edge shows the certificate", COMES_UP, || {
+fn wait_for_valid_certificate(relay: &Relay<'_>, trusted: &Path, name: &str) -> Result<()> {
+    relay.wait_for_replicas("edgepool", 2)?;
+    relay.until("every edge shows the certificate", STARTUP_TIMEOUT, || {
         for pod in relay.pods("edgepool")? {
             let mut openssl = Command::new("openssl");
             openssl.args(["s_client", "-starttls", "smtp", "-verify_return_error"]);

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{IMAGE, Kubernetes};
 
-use crate::relay::{COMES_UP, MAIL, OPERATOR, Relay, chart};
-use crate::traffic::accepted;
+use crate::relay::{MAIL, OPERATOR, Relay, STARTUP_TIMEOUT, chart};
+use crate::traffic::wait_until_accepted;
 use crate::uninstall;
 
 const HELMS: [&str; 2] = ["helm3", "helm4"];
@@ -24,7 +24,7 @@ pub const MONITORING: [&str; 4] = [
     "monitoring.coreos.com/v1/PrometheusRule",
 ];
 /// Values that the charts do not take, and what they say of each: the command itself, which any failure shows, has other words.
-const WRONG: [(&str, &str); 3] = [
+const INVALID_VALUES: [(&str, &str); 3] = [
     ("edge.spec.replicas=many", "at '/edge/spec/replicas'"),
     (
         "edges.enabled=true",
@@ -37,7 +37,7 @@ const WRONG: [(&str, &str); 3] = [
 ];
 
 /// A chart, values, and what they must lead to.
-const WRITTEN: [(&str, &str, &str); 14] = [
+const RENDER_CASES: [(&str, &str, &str); 14] = [
     (
         CHARTS[0],
         "image.pullPolicy=Always",
@@ -129,17 +129,17 @@ fn charts_are_clean_and_write_what_their_values_say() {
                     ensure!(rendered.contains(text), "without {text}:\n{rendered}");
                 }
             }
-            for (name, value, text) in WRITTEN {
+            for (name, value, text) in RENDER_CASES {
                 let more = [MONITORING.as_slice(), &["--set", value]].concat();
                 let rendered = render(&cluster, helm, name, &more)?;
                 ensure!(rendered.contains(text), "{helm}, {value}:\n{rendered}");
             }
-            for (wrong, why) in WRONG {
+            for (wrong, expected) in INVALID_VALUES {
                 let refusal = render(&cluster, helm, "postroad-cluster", &["--set", wrong])
                     .err()
                     .map(|error| error.to_string())
                     .unwrap_or_default();
-                ensure!(refusal.contains(why), "{helm}, {wrong}: {refusal}");
+                ensure!(refusal.contains(expected), "{helm}, {wrong}: {refusal}");
             }
         }
         Ok(())
@@ -152,7 +152,7 @@ fn charts_are_clean_and_write_what_their_values_say() {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_api_server_takes_every_document_of_the_charts_and_promtool_the_rules() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         // Its kinds must be there.
         Relay::ready(cluster)?;
         let domains = [
@@ -183,7 +183,7 @@ fn the_api_server_takes_every_document_of_the_charts_and_promtool_the_rules() {
                     "-",
                 ];
                 cluster
-                    .feed(&apply, &rendered)
+                    .kubectl_with_stdin(&apply, &rendered)
                     .with_context(|| format!("{name} by {helm}"))?;
             }
         }
@@ -194,11 +194,11 @@ fn the_api_server_takes_every_document_of_the_charts_and_promtool_the_rules() {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn an_upgrade_by_helm_keeps_how_many_nodes_there_are_and_helm_test_sends_a_message() {
-    crate::explained("mail", |cluster| {
+fn helm_upgrade_keeps_replicas_and_helm_test_passes() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         relay.scale("edgepool", 3)?;
-        relay.scaled("edgepool", 3)?;
+        relay.wait_for_replicas("edgepool", 3)?;
         let by = |arguments: &[&str]| {
             let all = [arguments, &["--namespace", MAIL]].concat();
             run(&mut cluster.tool("helm4", &all))
@@ -207,10 +207,10 @@ fn an_upgrade_by_helm_keeps_how_many_nodes_there_are_and_helm_test_sends_a_messa
         let domain =
             "domains.tested.domain=tested.test,domains.tested.inbound.targets[0].host=mx.test";
         by(&["upgrade", "relay", &place, "--set", domain])?;
-        accepted(&relay, "postmaster@tested.test")?;
+        wait_until_accepted(&relay, "postmaster@tested.test")?;
         by(&["test", "relay"])?;
         by(&["rollback", "relay", "1"])?;
-        relay.scaled("edgepool", 3)?;
+        relay.wait_for_replicas("edgepool", 3)?;
         let domains = relay.kubectl(&["get", "relaydomains", "-o", "name"])?;
         ensure!(domains.is_empty(), "after the rollback: {domains}");
         Ok(())
@@ -224,7 +224,7 @@ const LEASE_RUNS_OUT: Duration = Duration::from_secs(26);
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn an_operator_of_one_namespace_has_rights_in_that_one_only_and_they_are_enough() {
+fn namespaced_operator_works_with_namespaced_rights() {
     crate::in_namespace(ALONE, |cluster| {
         // Its image and its kinds are there.
         Relay::ready(cluster)?;
@@ -254,8 +254,8 @@ fn an_operator_of_one_namespace_has_rights_in_that_one_only_and_they_are_enough(
             let output = cluster.tool("kubectl", &all).output()?;
             Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
         };
-        whole_relay(cluster)?;
-        leads_on(cluster)?;
+        deploy_relay(cluster)?;
+        assert_keeps_leadership(cluster)?;
         let here = may(&["list", "secrets", "-n", ALONE])?;
         let elsewhere = may(&["list", "secrets", "-n", MAIL])?;
         ensure!(
@@ -278,7 +278,7 @@ fn an_operator_of_one_namespace_has_rights_in_that_one_only_and_they_are_enough(
 
 /// Whoever leads there goes on with it, for longer than a Lease lasts that nobody renews and a leader that cannot renew it; and
 /// none of its operators had to start again.
-fn leads_on(cluster: &Kubernetes) -> Result<()> {
+fn assert_keeps_leadership(cluster: &Kubernetes) -> Result<()> {
     let lease = format!("lease/postroad-leader-{ALONE}");
     let read = |path: &str| cluster.field(ALONE, &lease, path);
     let (holder, renewed) = ("{.spec.holderIdentity}", "{.spec.renewTime}");
@@ -301,7 +301,7 @@ fn leads_on(cluster: &Kubernetes) -> Result<()> {
 }
 
 /// A relay of its own, as far as mail is accepted for a domain that has keys; nobody else looks after it.
-fn whole_relay(cluster: &Kubernetes) -> Result<()> {
+fn deploy_relay(cluster: &Kubernetes) -> Result<()> {
     let of_all = [
         "--namespace",
         OPERATOR,
@@ -311,22 +311,26 @@ fn whole_relay(cluster: &Kubernetes) -> Result<()> {
     let scale = |count: &str| cluster.kubectl(&[of_all.as_slice(), &[count]].concat());
     scale("--replicas=0")?;
     let made = (|| {
-        cluster.apply(&uninstall::BRIEF.replace("brief", ALONE))?;
+        cluster.apply(&uninstall::EPHEMERAL_QUEUE.replace("brief", ALONE))?;
         cluster.apply(
-            &uninstall::FILLS
+            &uninstall::EDGE_AND_DOMAIN
                 .replace("brief", ALONE)
                 .replace("inbound:", "outbound: {}\n  inbound:"),
         )?;
         let status = "{.status.conditions[?(@.type=='Programmed')].status}";
-        cluster.until("its domain is in effect and has keys", COMES_UP, || {
-            let programmed = cluster.field(ALONE, "relaydomain/alone", status)?;
-            let keys = cluster.kubectl(&["-n", ALONE, "get", "dkimkeys", "-o", "name"])?;
-            ensure!(
-                programmed == "True" && keys.lines().count() == 2,
-                "{programmed} {keys}"
-            );
-            Ok(())
-        })
+        cluster.until(
+            "its domain is in effect and has keys",
+            STARTUP_TIMEOUT,
+            || {
+                let programmed = cluster.field(ALONE, "relaydomain/alone", status)?;
+                let keys = cluster.kubectl(&["-n", ALONE, "get", "dkimkeys", "-o", "name"])?;
+                ensure!(
+                    programmed == "True" && keys.lines().count() == 2,
+                    "{programmed} {keys}"
+                );
+                Ok(())
+            },
+        )
     })();
     // The chart's number.
     scale("--replicas=2")?;
@@ -337,7 +341,7 @@ fn whole_relay(cluster: &Kubernetes) -> Result<()> {
 fn rules(cluster: &Kubernetes, name: &str) -> Result<()> {
     let rules = chart(name).join("rules.yaml");
     let check = ["check", "rules", "--lint=all", "--lint-fatal"];
-    let said = run(cluster.promtool().args(check).arg(&rules))?;
+    let output = run(cluster.promtool().args(check).arg(&rules))?;
     let (text, tests) = (
         fs::read_to_string(&rules)?,
         fs::read_to_string(ALERT_TESTS)?,
@@ -349,7 +353,7 @@ fn rules(cluster: &Kubernetes, name: &str) -> Result<()> {
         );
     }
     let alerts = text.matches("alert:").count();
-    let all = said.contains(&format!("{alerts} rules found"));
-    ensure!(alerts > 0 && all, "{name}: {said}");
+    let all = output.contains(&format!("{alerts} rules found"));
+    ensure!(alerts > 0 && all, "{name}: {output}");
     Ok(())
 }

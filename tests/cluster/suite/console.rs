@@ -14,14 +14,14 @@ use serde_json::json;
 use tokio::net::TcpSocket;
 
 use crate::plugin::{AS_SUPPORT, Workstation};
-use crate::relay::{Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::{smtp, traffic};
 
 const SENDER: &str = "sender@origin.test";
 /// A recipient of the tenant `mail`.
-const OF_MAIL: &str = "ann@console.test";
+const MAIL_RECIPIENT: &str = "ann@console.test";
 /// A recipient of the tenant `shop`.
-const OF_SHOP: &str = "bob@shop-console.test";
+const SHOP_RECIPIENT: &str = "bob@shop-console.test";
 
 /// A running console, and a browser's session with it.
 struct Console {
@@ -51,7 +51,9 @@ impl Console {
         let stdout = process.child().stdout.take().context("no stdout")?;
         let (sender, first_line) = mpsc::channel();
         thread::spawn(move || sender.send(BufReader::new(stdout).lines().next()).is_ok());
-        let line = first_line.recv_timeout(SOON).context("no link in time")?;
+        let line = first_line
+            .recv_timeout(SHORT_TIMEOUT)
+            .context("no link in time")?;
         let line = line.context("the console ended without a link")??;
         let address = between(&line, "Console: http://", '/')?;
         let (_, login) = line.split_once(address).context("no path in the link")?;
@@ -78,7 +80,7 @@ impl Console {
              Content-Length: {length}\r\n\r\n{form}"
         );
         let mut socket = TcpStream::connect(address.as_str())?;
-        socket.set_read_timeout(Some(SOON))?;
+        socket.set_read_timeout(Some(SHORT_TIMEOUT))?;
         socket.write_all(request.as_bytes())?;
         let mut response = String::new();
         socket.read_to_string(&mut response)?;
@@ -105,7 +107,7 @@ fn between<'a>(text: &'a str, start: &str, end: char) -> Result<&'a str> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_console_shows_and_changes_only_what_the_role_allows() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let station = Workstation {
             relay: &relay,
@@ -122,12 +124,12 @@ fn the_console_shows_and_changes_only_what_the_role_allows() {
         let port = next_hop.local_addr()?.port();
         traffic::declare(&relay, "console", port)?;
         declare_shop(&station, port)?;
-        for recipient in [OF_MAIL, OF_SHOP] {
+        for recipient in [MAIL_RECIPIENT, SHOP_RECIPIENT] {
             let message = format!("From: {SENDER}\r\nSubject: waits\r\n\r\nHello.");
             let reply = smtp::send(relay.edge()?, SENDER, recipient, &message)?;
             ensure!(reply.starts_with("250"), "{reply}");
         }
-        roles(&station).and(clean_up(&station))
+        check_roles(&station).and(clean_up(&station))
     });
 }
 
@@ -135,7 +137,7 @@ fn the_console_shows_and_changes_only_what_the_role_allows() {
 fn declare_shop(station: &Workstation<'_>, port: u16) -> Result<()> {
     let relay = station.relay;
     let access = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
-    relay.change("relaycluster", &json!({"access": access}))?;
+    relay.patch_spec("relaycluster", &json!({"access": access}))?;
     station.shell(
         "kubectl create namespace shop
          kubectl -n shop create serviceaccount clerk
@@ -148,38 +150,38 @@ fn declare_shop(station: &Workstation<'_>, port: u16) -> Result<()> {
          clusterRef: {{name: postroad, namespace: mail}}\n  domain: shop-console.test\n  \
          inbound: {{targets: [{{host: '{HOST}', port: {port}}}]}}\n"
     ))?;
-    traffic::accepted(relay, OF_SHOP)
+    traffic::wait_until_accepted(relay, SHOP_RECIPIENT)
 }
 
-fn roles(station: &Workstation<'_>) -> Result<()> {
+fn check_roles(station: &Workstation<'_>) -> Result<()> {
     let relay = station.relay;
     let admin = Console::log_in(station, "-n mail")?;
     let viewer = Console::log_in(station, AS_SUPPORT)?;
     // The gateway refuses a tenant until its domain has the status Accepted.
-    let tenant = relay.until("the tenant logs in", SOON, || {
+    let tenant = relay.until("the tenant logs in", SHORT_TIMEOUT, || {
         Console::log_in(station, "-n mail --as-tenant shop --service-account clerk")
     })?;
     for console in [&admin, &viewer, &tenant] {
         for path in ["/", "/messages", "/queue", "/reports"] {
-            relay.until("the page loads", SOON, || console.get(path, 200))?;
+            relay.until("the page loads", SHORT_TIMEOUT, || console.get(path, 200))?;
         }
     }
 
     let find = |console: &Console, recipient: &str, state: &str| {
         let what = format!("the item for {recipient} is {state}");
-        relay.until(&what, SOON, || console.item(recipient, state))
+        relay.until(&what, SHORT_TIMEOUT, || console.item(recipient, state))
     };
-    let item = find(&viewer, OF_MAIL, "waiting")?;
+    let item = find(&viewer, MAIL_RECIPIENT, "waiting")?;
     let hold = format!("action=hold&items={item}");
     let refusal = viewer.request("POST /queue/act", &hold, 403)?;
     ensure!(refusal.contains("cannot update relayclusters"), "{refusal}");
-    ensure!(find(&admin, OF_MAIL, "waiting")? == item);
+    ensure!(find(&admin, MAIL_RECIPIENT, "waiting")? == item);
     admin.request("POST /queue/act", &hold, 303)?;
-    ensure!(find(&viewer, OF_MAIL, "held")? == item);
+    ensure!(find(&viewer, MAIL_RECIPIENT, "held")? == item);
 
     let (id, _) = item.split_once('.').context("an item has a number")?;
     let message = format!("/messages/{id}");
-    ensure!(viewer.get(&message, 200)?.contains(OF_MAIL));
+    ensure!(viewer.get(&message, 200)?.contains(MAIL_RECIPIENT));
     tenant.get(&message, 404)?;
     let source = format!("{message}/source");
     let text = admin.get(&source, 200)?;
@@ -193,12 +195,15 @@ fn roles(station: &Workstation<'_>) -> Result<()> {
         ensure!(refusal.contains("cannot read-content"), "{refusal}");
     }
     for path in ["/queue", "/messages"] {
-        let page = relay.until("the tenant sees its mail", SOON, || {
+        let page = relay.until("the tenant sees its mail", SHORT_TIMEOUT, || {
             let page = tenant.get(path, 200)?;
-            ensure!(page.contains(OF_SHOP), "{page}");
+            ensure!(page.contains(SHOP_RECIPIENT), "{page}");
             Ok(page)
         })?;
-        ensure!(!page.contains(OF_MAIL) && !page.contains(id), "{page}");
+        ensure!(
+            !page.contains(MAIL_RECIPIENT) && !page.contains(id),
+            "{page}"
+        );
     }
     let refusal = tenant.get("/applications", 403)?;
     ensure!(refusal.contains("cannot update relaydomains"), "{refusal}");
@@ -206,7 +211,7 @@ fn roles(station: &Workstation<'_>) -> Result<()> {
         "kubectl -n shop create role editor --verb=update --resource=relaydomains.postroad.dev
          kubectl -n shop create rolebinding editor --role=editor --serviceaccount=shop:clerk",
     )?;
-    let domains = relay.until("the tenant sees its domain", SOON, || {
+    let domains = relay.until("the tenant sees its domain", SHORT_TIMEOUT, || {
         let page = tenant.get("/domains", 200)?;
         ensure!(page.contains("name=shop-console.test"), "{page}");
         Ok(page)
@@ -218,7 +223,7 @@ fn roles(station: &Workstation<'_>) -> Result<()> {
 
 /// The next `Relay::ready` removes the domains and the namespace `shop`.
 fn clean_up(station: &Workstation<'_>) -> Result<()> {
-    for recipient in [OF_MAIL, OF_SHOP] {
+    for recipient in [MAIL_RECIPIENT, SHOP_RECIPIENT] {
         station.shell(&format!(
             "kubectl postroad queue drop --yes --recipient {recipient} -n mail"
         ))?;

@@ -8,13 +8,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use harness::kubernetes::World;
+use harness::kubernetes::ExternalMailServer;
 use serde_json::{Value, json};
 
 use crate::operator;
-use crate::relay::{MAIL, Relay, SOON};
+use crate::relay::{MAIL, Relay, SHORT_TIMEOUT};
 use crate::smtp;
-use crate::traffic::accepted_from;
+use crate::traffic::wait_until_accepted_from;
 
 #[allow(dead_code, reason = "other tests look for a free port")]
 #[path = "../../../crates/dns/tests/support/knot.rs"]
@@ -25,13 +25,13 @@ pub use knot::Knot;
 /// The world's address, at which CoreDNS asks for `signed.test` and `example.com` (`tests/cluster/up`).
 const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 0, 9));
 /// The tenth of a second stands for a minute: an hour for which a record must be seen, or may be gone, is six seconds.
-pub const CLOCK: (&str, &str) = ("postroad.dev/test-clock-divisor", "600");
+pub const CLOCK_ANNOTATION: (&str, &str) = ("postroad.dev/test-clock-divisor", "600");
 /// CoreDNS asks the world for this domain and those below it.
 pub const ZONE: &str = "signed.test";
 /// From which this machine brings its mail.
 pub const NETWORK: &str = "172.30.255.0/30";
 /// A step in the life of a key: a hold or a grace of six seconds, and looks before and after it.
-const STEP: Duration = Duration::from_secs(90);
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Prints selector, domain and verdict of each signature; the name server is its argument.
 const VERIFIER: &str = r#"
 import dkim, dns.resolver, sys
@@ -51,7 +51,7 @@ pub struct Domain<'a> {
     /// What relays it.
     pub relay: &'a Relay<'a>,
     /// Where its mail is taken.
-    pub world: &'a World,
+    pub world: &'a ExternalMailServer,
     /// Name of its RelayDomain.
     pub object: &'a str,
     /// Its name.
@@ -60,11 +60,11 @@ pub struct Domain<'a> {
 
 /// Runs a test of the life of a domain's keys on the operator's fast clock. Its zone is served, without any key yet; it is the test's
 /// own, because mail that waits keeps the keys of a domain that is gone.
-pub fn on_a_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -> Result<()>) {
-    crate::explained("mail", |cluster| {
+pub fn with_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -> Result<()>) {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
-        operator::runs_with(&relay, operator::TEST_CLOCK)?;
-        let world = World::start()?;
+        operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
+        let world = ExternalMailServer::start()?;
         let name = format!("{object}.{ZONE}");
         let domain = Domain {
             relay: &relay,
@@ -79,7 +79,7 @@ pub fn on_a_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -
 
 impl Domain<'_> {
     /// Keys of an earlier run outlived their domain, and would be taken over.
-    pub fn forget_keys(&self) -> Result<()> {
+    pub fn delete_old_keys(&self) -> Result<()> {
         let label = format!("postroad.dev/relay-domain={}", self.object);
         let delete = ["delete", "secrets", "-l", &label];
         self.relay.kubectl(&delete).map(drop)
@@ -88,14 +88,14 @@ impl Domain<'_> {
     /// Declares it with this `outbound.dkim` on the fast clock. Mail from it is taken of this machine, and every edge knows it.
     pub fn declare(&self, dkim: &Value) -> Result<()> {
         let relay = self.relay;
-        relay.change("relaycluster", &json!({"access": {"networks": [NETWORK]}}))?;
+        relay.patch_spec("relaycluster", &json!({"access": {"networks": [NETWORK]}}))?;
         let domain = json!({
             "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain",
-            "metadata": {"name": self.object, "namespace": "mail", "annotations": {CLOCK.0: CLOCK.1}},
+            "metadata": {"name": self.object, "namespace": "mail", "annotations": {CLOCK_ANNOTATION.0: CLOCK_ANNOTATION.1}},
             "spec": {"domain": self.name, "outbound": {"networks": [NETWORK], "dkim": dkim}},
         });
         relay.cluster.apply(&domain.to_string())?;
-        accepted_from(relay, &format!("alice@{}", self.name), "anna@world.test")
+        wait_until_accepted_from(relay, &format!("alice@{}", self.name), "anna@world.test")
     }
 
     /// A name server with the domain's zone, without any key yet.
@@ -134,7 +134,7 @@ impl Domain<'_> {
 
     /// The same for a RelayDomain in another namespace.
     pub fn records_in(&self, namespace: &str, count: usize) -> Result<Vec<(String, String)>> {
-        self.relay.until("keys are made", SOON, || {
+        self.relay.until("keys are made", SHORT_TIMEOUT, || {
             let reference = self.reference();
             let status = ["-n", namespace, "get", &reference, "-o", "json"];
             let object: Value = serde_json::from_str(&self.relay.cluster.kubectl(&status)?)?;
@@ -153,24 +153,24 @@ impl Domain<'_> {
     }
 
     /// Selectors that sign, as soon as they are so.
-    pub fn active(
+    pub fn wait_for_selectors(
         &self,
         what: &str,
-        so: impl Fn(&BTreeSet<String>) -> bool,
+        predicate: impl Fn(&BTreeSet<String>) -> bool,
     ) -> Result<BTreeSet<String>> {
-        self.relay.until(what, STEP, || {
+        self.relay.until(what, STEP_TIMEOUT, || {
             let path = "{.status.activeSelectors[*]}";
             let active = self.relay.field(&self.reference(), path)?;
             let active: BTreeSet<String> = active.split_whitespace().map(str::to_owned).collect();
-            ensure!(so(&active), "{active:?}");
+            ensure!(predicate(&active), "{active:?}");
             Ok(active)
         })
     }
 
     /// Sends a message of the domain to a user in the world; gives the selectors of its signatures, all of which are good.
-    pub fn signers(&self, user: &str) -> Result<BTreeSet<String>> {
+    pub fn send_and_verify(&self, user: &str) -> Result<BTreeSet<String>> {
         self.send(user)?;
-        self.verified(user, 1)
+        self.verify_last_message(user, 1)
     }
 
     /// Sends a message of the domain to a user in the world.
@@ -185,8 +185,8 @@ impl Domain<'_> {
     }
 
     /// The selectors of the last message's signatures, all of which are good; `messages` of them have come to this user in the world.
-    pub fn verified(&self, user: &str, messages: usize) -> Result<BTreeSet<String>> {
-        let message = self.world.mailbox(user, messages, SOON)?;
+    pub fn verify_last_message(&self, user: &str, messages: usize) -> Result<BTreeSet<String>> {
+        let message = self.world.mailbox(user, messages, SHORT_TIMEOUT)?;
         let message = message.last().context("no message")?;
         let mut verifier = Command::new("/usr/bin/python3")
             .args(["-c", VERIFIER, &SERVER.to_string()])

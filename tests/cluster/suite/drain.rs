@@ -12,52 +12,56 @@ use harness::process::Verdict;
 use serde_json::json;
 
 use crate::administrator;
-use crate::relay::{COMES_UP, MAIL, Relay, SOON};
+use crate::relay::{MAIL, Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 /// Messages that wait.
 const MESSAGES: u64 = 1_000;
 /// The next hop stays away for so long after the relay was uninstalled: a retry and more.
-const AWAY: Duration = Duration::from_secs(45);
+const OUTAGE_DURATION: Duration = Duration::from_secs(45);
 /// Nothing is done to the relay while it accepts mail.
-const NO_BREAK: Duration = Duration::from_secs(10);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn an_uninstalled_relay_delivers_its_mail_before_its_volumes_go() {
-    drains("drains", "background");
+fn uninstall_delivers_queued_mail_before_deleting_volumes() {
+    check_drain("drains", "background");
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn an_uninstalled_relay_delivers_its_mail_though_all_that_belongs_to_it_was_to_go_first() {
-    drains("drains-first", "foreground");
+fn uninstall_with_foreground_cascade_delivers_queued_mail() {
+    check_drain("drains-first", "foreground");
 }
 
-fn drains(name: &str, cascade: &str) {
-    crate::explained("mail", |cluster| {
+fn check_drain(name: &str, cascade: &str) {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         // Mail of earlier tests to hosts that are gone would keep the volumes for days.
-        administrator::ask(&relay, &["queue", "drop", "--all", "--yes"])?;
-        relay.change(
+        administrator::run_command(&relay, &["queue", "drop", "--all", "--yes"])?;
+        relay.patch_spec(
             "relaycluster",
             &json!({"retry": {"firstSeconds": 30, "maxSeconds": 30}}),
         )?;
-        relay.change("queuepool", &json!({"storage": {"whenDeleted": "Delete"}}))?;
-        relay.until("delivery nodes do not go with their pool", SOON, || {
-            let owners = "{.metadata.ownerReferences}";
-            let owners = relay.field("deployment/postroad-delivery", owners)?;
-            ensure!(owners.is_empty(), "{owners}");
-            Ok(())
-        })?;
+        relay.patch_spec("queuepool", &json!({"storage": {"whenDeleted": "Delete"}}))?;
+        relay.until(
+            "delivery nodes do not go with their pool",
+            SHORT_TIMEOUT,
+            || {
+                let owners = "{.metadata.ownerReferences}";
+                let owners = relay.field("deployment/postroad-delivery", owners)?;
+                ensure!(owners.is_empty(), "{owners}");
+                Ok(())
+            },
+        )?;
         let back = Arc::new(AtomicBool::new(false));
         let is_back = back.clone();
         let judge = move |_| match is_back.load(Ordering::SeqCst) {
             true => Verdict::Accept,
             false => Verdict::Defer,
         };
-        let mut traffic = Traffic::judged(&relay, name, Box::new(judge))?;
-        traffic.passes(MESSAGES)?;
+        let mut traffic = Traffic::start_with_judge(&relay, name, Box::new(judge))?;
+        traffic.wait_for_acks(MESSAGES)?;
         traffic.stop();
 
         if cascade == "foreground" {
@@ -76,14 +80,14 @@ fn drains(name: &str, cascade: &str) {
         run(&mut relay.cluster.tool("helm4", &uninstall))?;
         let claims = ["get", "pvc", "-o", "name"];
         let before = relay.kubectl(&claims)?;
-        relay.until("the pool says what holds it", COMES_UP, || {
-            let said = "{.status.conditions[?(@.type=='ScaleBlocked')].message}";
-            let said = relay.field("queuepool/postroad", said)?;
+        relay.until("the pool says what holds it", STARTUP_TIMEOUT, || {
+            let message = "{.status.conditions[?(@.type=='ScaleBlocked')].message}";
+            let message = relay.field("queuepool/postroad", message)?;
             let ways = ["mail is in the queue", "whenDeleted: Retain"];
-            ensure!(ways.iter().all(|way| said.contains(way)), "{said}");
+            ensure!(ways.iter().all(|way| message.contains(way)), "{message}");
             Ok(())
         })?;
-        std::thread::sleep(AWAY.saturating_sub(start.elapsed()));
+        std::thread::sleep(OUTAGE_DURATION.saturating_sub(start.elapsed()));
         ensure!(
             relay.kubectl(&claims)? == before,
             "volumes went with mail in them"
@@ -95,7 +99,7 @@ fn drains(name: &str, cascade: &str) {
 
         back.store(true, Ordering::SeqCst);
         let start = Instant::now();
-        traffic.arrived(NO_BREAK)?;
+        traffic.verify_delivery(MAX_ACCEPT_GAP)?;
         eprintln!(
             "all of it arrived {:?} after the next hop came back",
             start.elapsed()
@@ -107,7 +111,7 @@ fn drains(name: &str, cascade: &str) {
             "name",
         ];
         left.extend(["-l", "app.kubernetes.io/managed-by=postroad-operator"]);
-        relay.until("nothing of it is left", COMES_UP, || {
+        relay.until("nothing of it is left", STARTUP_TIMEOUT, || {
             let left = relay.kubectl(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::relay::{COMES_UP, Relay};
+use crate::relay::{Relay, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 /// The kubelet ends a pod whose deadline passed within seconds; then new pods start and elect.
-const ACCEPTS_AGAIN: Duration = Duration::from_secs(60);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(60);
 
 fn uids(relay: &Relay<'_>) -> Result<BTreeSet<String>> {
     let queue = ["get", "pods", "-l", "app.kubernetes.io/component=queue"];
@@ -20,8 +20,8 @@ fn uids(relay: &Relay<'_>) -> Result<BTreeSet<String>> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_queue_whose_pods_all_ended_for_good_accepts_again_within_a_minute_and_lost_nothing() {
-    crate::explained("mail", |cluster| {
+fn queue_recovers_without_loss_after_all_pods_terminate() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "ended")?;
         let (before, pods) = (uids(&relay)?, relay.pods("queuepool")?);
@@ -31,7 +31,7 @@ fn a_queue_whose_pods_all_ended_for_good_accepts_again_within_a_minute_and_lost_
             let deadline = "{\"spec\":{\"activeDeadlineSeconds\":1}}";
             relay.kubectl(&["patch", "pod", pod, "--type=merge", "-p", deadline])?;
         }
-        relay.until("all of them are other pods", COMES_UP, || {
+        relay.until("all of them are other pods", STARTUP_TIMEOUT, || {
             let now = uids(&relay)?;
             ensure!(
                 now.len() == 3 && now.is_disjoint(&before),
@@ -40,10 +40,10 @@ fn a_queue_whose_pods_all_ended_for_good_accepts_again_within_a_minute_and_lost_
             Ok(())
         })?;
         eprintln!("all pods are new after {:?}", start.elapsed());
-        traffic.passes(20)?;
+        traffic.wait_for_acks(20)?;
         eprintln!("it accepts again after {:?}", start.elapsed());
-        relay.scaled("queuepool", 3)?;
+        relay.wait_for_replicas("queuepool", 3)?;
         ensure!(relay.pods("queuepool")? == pods, "not the same nodes");
-        traffic.end(ACCEPTS_AGAIN)
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }

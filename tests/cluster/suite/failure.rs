@@ -9,19 +9,19 @@ use crate::relay::OPERATOR;
 
 thread_local! {
     /// The state before the running test's clean-up changed it.
-    static REMEMBERED: RefCell<Option<String>> = const { RefCell::new(None) };
+    static SAVED_STATE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Keeps the present state for [`report`]. For a `Drop` that removes pods and cannot know whether the test failed.
-pub fn remember(cluster: &Kubernetes) {
+pub fn save_state(cluster: &Kubernetes) {
     let state = describe(cluster, OPERATOR);
-    REMEMBERED.set(Some(state));
+    SAVED_STATE.set(Some(state));
 }
 
 /// The state of the nodes, of this namespace, of the operator's and of each that has a relay.
 pub fn report(cluster: &Kubernetes, namespace: &str) -> String {
     let present = describe(cluster, namespace);
-    match REMEMBERED.take() {
+    match SAVED_STATE.take() {
         Some(earlier) => format!("==== before the clean-up\n{earlier}==== after it\n{present}"),
         None => present,
     }
@@ -39,7 +39,7 @@ fn describe(cluster: &Kubernetes, namespace: &str) -> String {
     let mut namespaces = BTreeSet::from([namespace, OPERATOR]);
     namespaces.extend(relays.split_whitespace());
     for namespace in namespaces {
-        text.push_str(&cluster.explain(namespace));
+        text.push_str(&cluster.diagnostics(namespace));
     }
     text
 }

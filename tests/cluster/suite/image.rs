@@ -10,7 +10,7 @@ use harness::kubernetes::{IMAGE, Kubernetes};
 use serde_json::json;
 
 use crate::readme::section;
-use crate::relay::{OPERATOR, Relay, SOON};
+use crate::relay::{OPERATOR, Relay, SHORT_TIMEOUT};
 use crate::terminal::Terminal;
 
 const PAGE: &str = "docs/image.md";
@@ -71,15 +71,15 @@ grep -rq in-the-volume /var/lib/postroad
 ";
 
 /// The image in a registry that runs until this is dropped.
-struct Pushed<'a> {
+struct PushedImage<'a> {
     _registry: Process,
     terminal: Terminal<'a>,
     repository: String,
     digest: String,
 }
 
-impl<'a> Pushed<'a> {
-    fn new(cluster: &'a Kubernetes, more_tools: &[&str]) -> Result<Pushed<'a>> {
+impl<'a> PushedImage<'a> {
+    fn new(cluster: &'a Kubernetes, more_tools: &[&str]) -> Result<PushedImage<'a>> {
         let tools = [["docker-registry", "skopeo"].as_slice(), more_tools].concat();
         let terminal = Terminal::open(cluster, &tools)?;
         let address = format!("127.0.0.1:{}", free_port::free_port()?);
@@ -94,7 +94,7 @@ impl<'a> Pushed<'a> {
             "the registry",
             serve.stdout(Stdio::null()).stderr(Stdio::null()),
         )?;
-        cluster.until("the registry listens", SOON, || {
+        cluster.until("the registry listens", SHORT_TIMEOUT, || {
             Ok(TcpStream::connect(&address)?)
         })?;
         fs::create_dir_all(terminal.file(".config/containers"))?;
@@ -106,7 +106,7 @@ impl<'a> Pushed<'a> {
         let push = section(PAGE, "Push")?.replace("registry.example.com", &address);
         ensure!(push.contains(&address), "{PAGE} names another registry");
         terminal.run(&push)?;
-        Ok(Pushed {
+        Ok(PushedImage {
             _registry: registry,
             repository: format!("{address}/postroad"),
             digest: fs::read_to_string(terminal.file("postroad.digest"))?,
@@ -125,9 +125,9 @@ impl<'a> Pushed<'a> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_pushed_image_has_a_signature_a_valid_sbom_and_a_valid_bundle() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         Relay::ready(cluster)?;
-        let pushed = Pushed::new(
+        let pushed = PushedImage::new(
             cluster,
             &["jq", "cosign", "spdx-tools", "clusterserviceversions.yaml"],
         )?;
@@ -147,9 +147,9 @@ fn the_pushed_image_has_a_signature_a_valid_sbom_and_a_valid_bundle() {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn both_charts_install_by_digest_and_an_upgrade_from_it_reaches_all_pools() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
-        let pushed = Pushed::new(cluster, &[])?;
+        let pushed = PushedImage::new(cluster, &[])?;
         let image = format!("{}@{}", pushed.repository, pushed.digest);
         // The node cannot reach this machine's loopback, so ctr pulls for it.
         let socket = cluster.dir.join("containerd.sock");
@@ -159,7 +159,7 @@ fn both_charts_install_by_digest_and_an_upgrade_from_it_reaches_all_pools() {
         ))?;
         relay.uninstall()?;
         pushed.run(&section(PAGE, "Install by digest")?)?;
-        relay.runs(&image)?;
+        relay.wait_for_image(&image)?;
         let path = "{.spec.template.spec.containers[0].image}";
         let operator = cluster.field(OPERATOR, "deployment/postroad-operator", path)?;
         ensure!(operator == image, "the operator runs {operator}");
@@ -167,8 +167,8 @@ fn both_charts_install_by_digest_and_an_upgrade_from_it_reaches_all_pools() {
                 --set "test.to=bob@example.com,cluster.image=$repository@$digest""#)?;
         ensure!(hook.contains(&image), "helm test runs:\n{hook}");
 
-        relay.change("relaycluster", &json!({"image": IMAGE}))?;
-        relay.runs(IMAGE)?;
+        relay.patch_spec("relaycluster", &json!({"image": IMAGE}))?;
+        relay.wait_for_image(IMAGE)?;
         // The next test installs the charts with their defaults.
         relay.uninstall()
     });

@@ -7,16 +7,16 @@ use anyhow::{Result, ensure};
 use harness::child::run;
 use serde_json::json;
 
-use crate::dkim::on_a_fast_clock;
+use crate::dkim::with_fast_clock;
 use crate::relay::Relay;
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_key_of_ones_own_signs_as_soon_as_its_record_is_seen_and_gives_way_to_made_ones() {
-    on_a_fast_clock("own", |domain, server| {
+fn imported_key_signs_once_published_until_managed_keys_take_over() {
+    with_fast_clock("own", |domain, server| {
         let relay = domain.relay;
-        domain.forget_keys()?;
-        secret(relay)?;
+        domain.delete_old_keys()?;
+        create_key_secret(relay)?;
         domain.declare(
             &json!({"mode": "Imported", "keys": [{"selector": "mine", "secretName": "own-key"}]}),
         )?;
@@ -28,22 +28,25 @@ fn a_key_of_ones_own_signs_as_soon_as_its_record_is_seen_and_gives_way_to_made_o
             "{records:?}"
         );
         ensure!(
-            domain.signers("anna")?.is_empty(),
+            domain.send_and_verify("anna")?.is_empty(),
             "signed before the record was seen"
         );
         domain.publish(server, &records);
-        domain.active("the key signs", |active| *active == own)?;
-        ensure!(domain.signers("bert")? == own, "others sign");
+        domain.wait_for_selectors("the key signs", |active| *active == own)?;
+        ensure!(domain.send_and_verify("bert")? == own, "others sign");
 
         // It signs until those that the operator makes can.
         domain.declare(&json!({"mode": "Managed", "keys": []}))?;
         let records = domain.records(3)?;
-        ensure!(domain.signers("carl")? == own, "nobody signs meanwhile");
+        ensure!(
+            domain.send_and_verify("carl")? == own,
+            "nobody signs meanwhile"
+        );
         domain.publish(server, &records);
-        let made = domain.active("made keys sign", |active| {
+        let made = domain.wait_for_selectors("made keys sign", |active| {
             active.len() == 2 && active.is_disjoint(&own)
         })?;
-        ensure!(domain.signers("dora")? == made, "others sign");
+        ensure!(domain.send_and_verify("dora")? == made, "others sign");
         relay.kubectl(&["delete", "relaydomain", "own"])?;
         // It is not ours to delete.
         relay.kubectl(&["delete", "secret", "own-key"]).map(drop)
@@ -51,7 +54,7 @@ fn a_key_of_ones_own_signs_as_soon_as_its_record_is_seen_and_gives_way_to_made_o
 }
 
 /// As people have theirs: made by OpenSSL.
-fn secret(relay: &Relay<'_>) -> Result<()> {
+fn create_key_secret(relay: &Relay<'_>) -> Result<()> {
     let old = ["delete", "secrets", "--ignore-not-found"];
     relay.kubectl(&[old.as_slice(), &["own-key"]].concat())?;
     let files = tempfile::tempdir()?;

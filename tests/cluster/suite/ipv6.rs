@@ -8,12 +8,12 @@ use anyhow::{Result, ensure};
 use harness::kubernetes::{HOST, HOST_V6};
 
 use crate::machines::Machines;
-use crate::relay::{MAIL, OPERATOR, Relay, SERVICE_PORT, SOON};
+use crate::relay::{MAIL, OPERATOR, Relay, SERVICE_PORT, SHORT_TIMEOUT};
 use crate::smtp;
 use crate::traffic::Traffic;
 
 /// The longest time without a 250: an election or two.
-const ELECTIONS: Duration = Duration::from_secs(20);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 
 fn addresses(words: &str) -> Result<Vec<IpAddr>> {
     let parsed = words.split_whitespace().map(str::parse::<IpAddr>);
@@ -23,7 +23,7 @@ fn addresses(words: &str) -> Result<Vec<IpAddr>> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn dual_stack_pods_accept_and_deliver_over_both_families() {
-    crate::explained(MAIL, |cluster| {
+    crate::with_diagnostics(MAIL, |cluster| {
         let relay = Relay::ready(cluster)?;
         let service = addresses(&relay.field("service/postroad-edge", "{.spec.clusterIPs[*]}")?)?;
         ensure!(
@@ -35,10 +35,10 @@ fn dual_stack_pods_accept_and_deliver_over_both_families() {
             ("six-to-four", service[1], HOST),
         ] {
             let edge = SocketAddr::new(address, SERVICE_PORT);
-            relay.until(&format!("{edge} greets"), SOON, || {
+            relay.until(&format!("{edge} greets"), SHORT_TIMEOUT, || {
                 smtp::Session::open(edge)
             })?;
-            Traffic::between(&relay, name, edge, next_hop)?.end(ELECTIONS)?;
+            Traffic::between(&relay, name, edge, next_hop)?.end(MAX_ACCEPT_GAP)?;
         }
         Ok(())
     });
@@ -47,7 +47,7 @@ fn dual_stack_pods_accept_and_deliver_over_both_families() {
 #[test]
 #[ignore = "needs a new cluster of tests/cluster/up --ipv6-only"]
 fn ipv6_only_pods_on_two_machines_accept_and_deliver() {
-    crate::explained(MAIL, |cluster| {
+    crate::with_diagnostics(MAIL, |cluster| {
         let api =
             addresses(&cluster.field("default", "service/kubernetes", "{.spec.clusterIP}")?)?;
         ensure!(
@@ -74,11 +74,11 @@ fn ipv6_only_pods_on_two_machines_accept_and_deliver() {
         );
 
         let traffic = Traffic::between(&relay, "six", relay.edge()?, HOST_V6)?;
-        relay.wait("relaydomain/six", "condition=Programmed", SOON)?;
-        traffic.passes(100)?;
+        relay.wait("relaydomain/six", "condition=Programmed", SHORT_TIMEOUT)?;
+        traffic.wait_for_acks(100)?;
         // The drain gives pods new addresses, which the others must find by AAAA records.
         drop(machines);
-        relay.settled()?;
-        traffic.end(ELECTIONS)
+        relay.wait_until_ready()?;
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }

@@ -42,7 +42,7 @@ impl Machines {
 
 impl Drop for Machines {
     fn drop(&mut self) {
-        crate::failure::remember(&self.cluster);
+        crate::failure::save_state(&self.cluster);
         // Each pod moves once, to the first node, which the test may have cordoned.
         let mut outcomes = vec![self.cluster.kubectl(&["uncordon", FIRST])];
         for name in &self.added {

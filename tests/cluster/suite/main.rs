@@ -120,7 +120,7 @@ use anyhow::Result;
 use harness::kubernetes::Kubernetes;
 
 /// Runs a test; a failure says what was there in the namespace, and what the operator logged.
-fn explained(namespace: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
+fn with_diagnostics(namespace: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
     let cluster = Kubernetes::find().unwrap_or_else(|error| panic!("{error:#}"));
     let error = match catch_unwind(AssertUnwindSafe(|| test(&cluster))) {
         Ok(Ok(())) => return,
@@ -133,7 +133,7 @@ fn explained(namespace: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
 
 /// Runs a test in a namespace of its own, which is taken away when the test has passed.
 fn in_namespace(name: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
-    explained(name, |cluster| {
+    with_diagnostics(name, |cluster| {
         let outcome = test(cluster);
         // After a failure its pods are needed for the report.
         if outcome.is_ok() {

@@ -3,8 +3,8 @@
 use anyhow::{Context, ensure};
 use harness::kubernetes::checkout;
 
-use crate::readme::{block_of, section};
-use crate::relay::{Relay, SOON};
+use crate::readme::{section, shell_block};
+use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::terminal::Terminal;
 
 /// Page, section and block. `docs/kubernetes.md` has its questions in `administrator.rs`; what takes the relay away is in `uninstall.rs`.
@@ -41,21 +41,21 @@ spec: {domain: example.com, inbound: {targets: [{host: mx.example.com}]}}
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_manual_gives_commands_that_work() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         for (page, section, number) in BLOCKS {
-            let lines = block_of(page, section, number)?;
+            let lines = shell_block(page, section, number)?;
             // `scale.rs` does that and waits for it.
             let lines = lines
                 .lines()
                 .filter(|line| !line.contains("scale queuepool"));
             let lines: Vec<_> = lines.collect();
-            let said = cluster.shell(&lines.join("\n"));
-            said.with_context(|| format!("{page},{section}"))?;
+            let output = cluster.shell(&lines.join("\n"));
+            output.with_context(|| format!("{page},{section}"))?;
         }
         // The API server checks these without storing the result: other tests still need the relay.
         let dry = "kubectl() { command kubectl \"$@\" --dry-run=server; }";
-        let remove = block_of("docs/uninstall.md", "\n## No operator runs any more\n", 0)?;
+        let remove = shell_block("docs/uninstall.md", "\n## No operator runs any more\n", 0)?;
         cluster.shell(&format!("{dry}\n{remove}"))?;
         let page = std::fs::read_to_string(checkout().join("docs/uninstall.md"))?;
         for command in page.split('`').filter(|span| span.starts_with("kubectl ")) {
@@ -63,9 +63,9 @@ fn the_manual_gives_commands_that_work() {
             cluster.shell(&format!("{guard}\n{command}"))?;
         }
         cluster.apply(DOMAIN)?;
-        cluster.shell(&block_of("docs/reference/conditions.md", "", 0)?)?;
+        cluster.shell(&shell_block("docs/reference/conditions.md", "", 0)?)?;
         relay.kubectl(&["delete", "relaydomain", "example-com"])?;
-        relay.scaled("edgepool", 4)?;
+        relay.wait_for_replicas("edgepool", 4)?;
         let stated = relay.field("edgepool/postroad", "{.spec.clientAddress}")?;
         ensure!(stated == "Connection", "{stated}");
         Ok(())
@@ -75,23 +75,23 @@ fn the_manual_gives_commands_that_work() {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn keys_are_diagnosed_rotated_and_revoked_as_the_manual_says() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let page = "docs/dkim-keys.md";
-        let step = |number| block_of(page, "\n## Keys that the operator makes\n", number);
+        let step = |number| shell_block(page, "\n## Keys that the operator makes\n", number);
         let label = "postroad.dev/relay-domain=example-com";
         let secrets = || relay.kubectl(&["get", "secrets", "-l", label, "-o", "name"]);
         relay.kubectl(&["delete", "secrets", "-l", label])?;
         cluster.shell(&crate::readme::block(1)?)?;
         relay.until(
             "the records are shown, and reported as unpublished",
-            SOON,
+            SHORT_TIMEOUT,
             || {
                 let records = cluster.shell(&step(0)?)?;
                 ensure!(records.matches("\tv=DKIM1").count() == 2, "{records}");
-                let said =
+                let output =
                     cluster.shell(&section("docs/troubleshooting.md", "Find the condition")?)?;
-                ensure!(said.contains("DKIMReady=False"), "{said}");
+                ensure!(output.contains("DKIMReady=False"), "{output}");
                 Ok(())
             },
         )?;
@@ -103,14 +103,14 @@ fn keys_are_diagnosed_rotated_and_revoked_as_the_manual_says() {
         let old = secrets()?;
         cluster.shell(&step(1)?)?;
         // A key and its Secret have the same name.
-        let key = relay.until("a new key exists", SOON, || {
+        let key = relay.until("a new key exists", SHORT_TIMEOUT, || {
             let keys = relay.kubectl(&["get", "dkimkeys", "-l", label, "-o", "name"])?;
             let mut names = keys.lines().filter_map(|key| key.rsplit('/').next());
             let new = names.find(|name| !old.contains(*name));
             new.map(str::to_owned).context("only the old keys exist")
         })?;
         cluster.shell(&step(2)?.replace("KEY", &key))?;
-        relay.until("the revoked private key is deleted", SOON, || {
+        relay.until("the revoked private key is deleted", SHORT_TIMEOUT, || {
             let left = secrets()?;
             ensure!(!left.lines().any(|name| name.ends_with(&key)), "{left}");
             Ok(())
@@ -119,7 +119,7 @@ fn keys_are_diagnosed_rotated_and_revoked_as_the_manual_says() {
 
         let terminal = Terminal::open(cluster, &[])?;
         for number in 0..2 {
-            terminal.run(&block_of(page, "\n## Make one\n", number)?)?;
+            terminal.run(&shell_block(page, "\n## Make one\n", number)?)?;
         }
         relay
             .kubectl(&["delete", "secret", "shop-rsa", "shop-ed25519"])

@@ -14,23 +14,23 @@ const COMM: &str = "postroad-operat";
 /// The operator's own, in the relay's eyes.
 const DEPLOYMENT: &str = "deployment/postroad-operator";
 /// What `operator/src/fail_point.rs` writes, as the kubelet's directory of a pod has it.
-const NOTES: &str = "volumes/kubernetes.io~empty-dir/state/died-after";
+const FAIL_POINT_LOG: &str = "volumes/kubernetes.io~empty-dir/state/died-after";
 
 /// The operator dies after everything that it writes for a queue pool.
-pub const DIES_AT_WRITES: &str = "POSTROAD_FAIL_POINTS=all";
+pub const CRASH_AFTER_WRITES: &str = "POSTROAD_FAIL_POINTS=all";
 /// The operator takes domains' word for how long a minute is.
 pub const TEST_CLOCK: &str = "POSTROAD_TEST_CLOCK=true";
 /// Neither.
-const AS_USUAL: [&str; 2] = ["POSTROAD_FAIL_POINTS-", "POSTROAD_TEST_CLOCK-"];
+const UNSET_TEST_ENV: [&str; 2] = ["POSTROAD_FAIL_POINTS-", "POSTROAD_TEST_CLOCK-"];
 
 /// From now on the operator runs with this in its environment.
-pub fn runs_with(relay: &Relay<'_>, variable: &str) -> Result<()> {
+pub fn restart_with_env(relay: &Relay<'_>, variable: &str) -> Result<()> {
     set(relay, &[variable])
 }
 
 /// It runs as the chart has it.
-pub fn runs_as_usual(relay: &Relay<'_>) -> Result<()> {
-    set(relay, &AS_USUAL)
+pub fn reset_env(relay: &Relay<'_>) -> Result<()> {
+    set(relay, &UNSET_TEST_ENV)
 }
 
 fn set(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {
@@ -43,7 +43,7 @@ fn set(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {
 }
 
 /// What operators wrote that died of it since the last question. Each has a new pod, which waits for nothing before it starts.
-pub fn deaths(relay: &Relay<'_>) -> Result<Vec<String>> {
+pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
     let cluster = relay.cluster;
     let in_ours = |rest: &[&str]| cluster.kubectl(&[["-n", OPERATOR].as_slice(), rest].concat());
     let uids = "jsonpath={range .items[*]}{.metadata.name} {.metadata.uid}{\"\\n\"}{end}";
@@ -53,7 +53,11 @@ pub fn deaths(relay: &Relay<'_>) -> Result<Vec<String>> {
             continue;
         };
         // There is none as long as it did not die.
-        let notes = cluster.dir.join("kubelet/pods").join(uid).join(NOTES);
+        let notes = cluster
+            .dir
+            .join("kubelet/pods")
+            .join(uid)
+            .join(FAIL_POINT_LOG);
         let notes = fs::read_to_string(notes).unwrap_or_default();
         if notes.is_empty() {
             continue;
@@ -85,7 +89,7 @@ pub fn kill_leader(relay: &Relay<'_>) -> Result<bool> {
     let own = format!("POD_NAME={pod}");
     for process in processes()? {
         let environment = fs::read(process.join("environ")).unwrap_or_default();
-        let mut variables = environment.split(|octet| *octet == 0);
+        let mut variables = environment.split(|byte| *byte == 0);
         if !variables.any(|variable| variable == own.as_bytes()) {
             continue;
         }

@@ -9,8 +9,8 @@ use harness::kubernetes::HOST;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::readme::block_of;
-use crate::relay::{OPERATOR, Relay, SOON};
+use crate::readme::shell_block;
+use crate::relay::{OPERATOR, Relay, SHORT_TIMEOUT};
 use crate::{smtp, traffic};
 
 const PAGE: &str = "docs/kubectl.md";
@@ -20,7 +20,7 @@ const RECIPIENT: &str = "rosalind@plugin.test";
 /// The kubeconfig of a user who has a token and nothing else.
 pub const AS_SUPPORT: &str = "--kubeconfig support.conf";
 /// A withdrawn role must stop working within this time.
-const WITHDRAWN: Duration = Duration::from_secs(60);
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A home directory with the plugin installed.
 pub struct Workstation<'a> {
@@ -38,7 +38,7 @@ impl Workstation<'_> {
     }
 
     pub fn section(&self, name: &str) -> Result<String> {
-        self.shell(&block_of(PAGE, &format!("\n## {name}\n"), 0)?)
+        self.shell(&shell_block(PAGE, &format!("\n## {name}\n"), 0)?)
     }
 
     /// Runs a queue command on the test's message.
@@ -48,7 +48,7 @@ impl Workstation<'_> {
         ))
     }
 
-    fn refused(&self, command: &str, flags: &str, reason: &str) -> Result<()> {
+    fn expect_denied(&self, command: &str, flags: &str, reason: &str) -> Result<()> {
         match self.queue(command, flags) {
             Ok(output) => bail!("{command} was allowed: {output}"),
             Err(error) if error.to_string().contains(reason) => Ok(()),
@@ -79,8 +79,8 @@ impl Workstation<'_> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn the_kubectl_plugin_follows_rbac_and_its_bundle_has_no_address_or_key() {
-    crate::explained("mail", |cluster| {
+fn kubectl_plugin_enforces_rbac_and_redacts_bundle() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let station = Workstation {
             relay: &relay,
@@ -104,23 +104,23 @@ fn the_kubectl_plugin_follows_rbac_and_its_bundle_has_no_address_or_key() {
         let reply = smtp::send(relay.edge()?, SENDER, RECIPIENT, &message)?;
         ensure!(reply.starts_with("250"), "{reply}");
 
-        let outcome = roles(&station).and_then(|()| bundle(&station, &reply));
+        let outcome = check_roles(&station).and_then(|()| check_bundle(&station, &reply));
         outcome.and(station.clean_up())
     });
 }
 
-fn roles(station: &Workstation<'_>) -> Result<()> {
+fn check_roles(station: &Workstation<'_>) -> Result<()> {
     let relay = station.relay;
     let lacks = |verb: &str| format!("{SUPPORT:?} cannot {verb} relayclusters.postroad.dev");
     station.write_kubeconfig()?;
-    station.refused("hold", AS_SUPPORT, &lacks("update"))?;
-    relay.until("the viewer sees the message wait", SOON, || {
+    station.expect_denied("hold", AS_SUPPORT, &lacks("update"))?;
+    relay.until("the viewer sees the message wait", SHORT_TIMEOUT, || {
         let seen = station.queue("list --state Waiting", AS_SUPPORT)?;
         ensure!(seen.contains(SENDER), "{seen}");
         Ok(())
     })?;
     for command in ["trace --to", "log --since 1h --to", "report --domain"] {
-        relay.until("the viewer reads the history", SOON, || {
+        relay.until("the viewer reads the history", SHORT_TIMEOUT, || {
             let seen = station.shell(&format!(
                 "kubectl postroad {command} @plugin.test {AS_SUPPORT}"
             ))?;
@@ -128,18 +128,18 @@ fn roles(station: &Workstation<'_>) -> Result<()> {
             Ok(())
         })?;
     }
-    station.refused("list -n default", AS_SUPPORT, &lacks("get"))?;
-    station.refused(
+    station.expect_denied("list -n default", AS_SUPPORT, &lacks("get"))?;
+    station.expect_denied(
         "list",
         "-n mail --token wrong",
         "does not accept your token",
     )?;
-    station.refused("list", "-n mail --relay other", "has no relay other")?;
+    station.expect_denied("list", "-n mail --relay other", "has no relay other")?;
 
     station.shell(
         "kubectl -n mail create rolebinding support-acts --clusterrole=postroad-operator-queue-admin --serviceaccount=mail:support",
     )?;
-    relay.until("the hold has the user's name", SOON, || {
+    relay.until("the hold has the user's name", SHORT_TIMEOUT, || {
         station.queue("hold", AS_SUPPORT)?;
         let seen = station.queue("list", AS_SUPPORT)?;
         ensure!(seen.contains(&format!("held by {SUPPORT}")), "{seen}");
@@ -148,18 +148,18 @@ fn roles(station: &Workstation<'_>) -> Result<()> {
 
     relay.kubectl(&["delete", "rolebinding", "support", "support-acts"])?;
     let start = Instant::now();
-    relay.until("the withdrawn role is refused", WITHDRAWN, || {
-        station.refused("list", AS_SUPPORT, &lacks("get"))
+    relay.until("the withdrawn role is refused", REVOCATION_TIMEOUT, || {
+        station.expect_denied("list", AS_SUPPORT, &lacks("get"))
     })?;
     eprintln!("a withdrawn role was refused after {:?}", start.elapsed());
 
     station.shell(&format!("kubectl -n {OPERATOR} delete rolebinding support"))?;
-    relay.until("a user without any role is refused", SOON, || {
-        station.refused("list", AS_SUPPORT, "cannot list resource \"pods\"")
+    relay.until("a user without any role is refused", SHORT_TIMEOUT, || {
+        station.expect_denied("list", AS_SUPPORT, "cannot list resource \"pods\"")
     })
 }
 
-fn bundle(station: &Workstation<'_>, reply: &str) -> Result<()> {
+fn check_bundle(station: &Workstation<'_>, reply: &str) -> Result<()> {
     let relay = station.relay;
     let logs = relay.kubectl(&[
         "logs",

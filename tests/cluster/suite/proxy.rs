@@ -15,7 +15,7 @@ use harness::kubernetes::Kubernetes;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp;
 
 /// The namespace of the proxy's pod, and of one with a client.
@@ -58,7 +58,7 @@ impl Pod {
             "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {INGRESS}}}\n"
         ))?;
         let account = ["-n", INGRESS, "get", "serviceaccount", "default"];
-        cluster.until("the default service account", SOON, || {
+        cluster.until("the default service account", SHORT_TIMEOUT, || {
             cluster.kubectl(&account)
         })?;
         cluster.apply(&POD.replace("NAME", name))?;
@@ -70,7 +70,7 @@ impl Pod {
         let processes = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
         let marked = |process: &PathBuf| {
             let environment = fs::read(process.join("environ")).unwrap_or_default();
-            let mut variables = environment.split(|octet| *octet == 0);
+            let mut variables = environment.split(|byte| *byte == 0);
             variables.any(|variable| variable == mark.as_bytes())
         };
         let process = processes.into_iter().find(marked);
@@ -81,7 +81,7 @@ impl Pod {
     }
 
     /// Runs something as if in the pod; threads that it starts are there too.
-    fn within<T: Send + 'static>(
+    fn run_inside<T: Send + 'static>(
         &self,
         run: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -96,7 +96,7 @@ impl Pod {
     /// A proxy in front of `server`. With `headers` it says for whom it connects.
     fn proxy(&self, server: SocketAddr, headers: Arc<AtomicBool>) -> Result<SocketAddr> {
         let address = SocketAddr::new(self.address, PORT);
-        self.within(move || {
+        self.run_inside(move || {
             let listener = TcpListener::bind(address)?;
             thread::spawn(move || {
                 for client in listener.incoming().flatten() {
@@ -130,17 +130,17 @@ fn forward(client: TcpStream, server: SocketAddr, headers: bool) -> io::Result<(
 }
 
 /// States this of the pool, and waits until all its nodes do so.
-fn state(relay: &Relay<'_>, spec: &Value) -> Result<()> {
-    relay.change("edgepool", spec)?;
-    relay.scaled("edgepool", 2)
+fn update_edge_pool(relay: &Relay<'_>, spec: &Value) -> Result<()> {
+    relay.patch_spec("edgepool", spec)?;
+    relay.wait_for_replicas("edgepool", 2)
 }
 
 /// The answer to a recipient of others must begin so and name these words.
-fn answers(from: &str, said: &str, begin: &str, words: &str) -> Result<()> {
-    eprintln!("{from}: {said}");
+fn check_reply(from: &str, reply: &str, begin: &str, words: &str) -> Result<()> {
+    eprintln!("{from}: {reply}");
     ensure!(
-        said.starts_with(begin) && said.contains(words),
-        "{from}: {said}, not {begin} with `{words}`"
+        reply.starts_with(begin) && reply.contains(words),
+        "{from}: {reply}, not {begin} with `{words}`"
     );
     Ok(())
 }
@@ -148,10 +148,14 @@ fn answers(from: &str, said: &str, begin: &str, words: &str) -> Result<()> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn strangers_behind_a_proxy_in_a_permitted_network_do_not_relay() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         cluster.apply(DOMAIN)?;
-        relay.wait("relaydomain/proxied", "condition=Programmed", COMES_UP)?;
+        relay.wait(
+            "relaydomain/proxied",
+            "condition=Programmed",
+            STARTUP_TIMEOUT,
+        )?;
         let pod = Pod::start(cluster, "proxy")?;
         let other = Pod::start(cluster, "client")?;
         let headers = Arc::new(AtomicBool::new(false));
@@ -159,31 +163,31 @@ fn strangers_behind_a_proxy_in_a_permitted_network_do_not_relay() {
         let proxy = pod.proxy(edge, headers.clone())?;
         // This machine is outside of the permitted network, and all pods are inside.
         let stranger = || smtp::recipient(proxy, SENDER, RECIPIENT);
-        let inside = |server| other.within(move || smtp::recipient(server, SENDER, RECIPIENT));
+        let inside = |server| other.run_inside(move || smtp::recipient(server, SENDER, RECIPIENT));
         let field = "EdgePool.spec.clientAddress";
 
-        state(&relay, &json!({"clientAddress": null}))?;
-        answers("unstated, a stranger", &stranger()?, "550 5.7.1", field)?;
-        answers("unstated, a pod", &inside(edge)?, "550 5.7.1", field)?;
+        update_edge_pool(&relay, &json!({"clientAddress": null}))?;
+        check_reply("unstated, a stranger", &stranger()?, "550 5.7.1", field)?;
+        check_reply("unstated, a pod", &inside(edge)?, "550 5.7.1", field)?;
         let reason = "{.status.conditions[?(@.type=='SourceAddressReliable')].reason}";
-        let said = relay.field("edgepool/postroad", reason)?;
-        ensure!(said == "ClientAddressMissing", "{said}");
+        let reply = relay.field("edgepool/postroad", reason)?;
+        ensure!(reply == "ClientAddressMissing", "{reply}");
 
         let trusted = json!({"trustedNetworks": [format!("{}/32", pod.address)]});
         let spec = json!({"clientAddress": "ProxyProtocol", "proxyProtocol": trusted});
-        state(&relay, &spec)?;
+        update_edge_pool(&relay, &spec)?;
         let silent = stranger().err().context("without a header")?.to_string();
-        answers("a proxy without headers", &silent, "421 4.3.5", "PROXY")?;
+        check_reply("a proxy without headers", &silent, "421 4.3.5", "PROXY")?;
         headers.store(true, Ordering::Relaxed);
-        answers("with headers, a stranger", &stranger()?, "550 5.7.1", "")?;
-        answers("with headers, a pod", &inside(proxy)?, "250", "")?;
+        check_reply("with headers, a stranger", &stranger()?, "550 5.7.1", "")?;
+        check_reply("with headers, a pod", &inside(proxy)?, "250", "")?;
 
-        state(
+        update_edge_pool(
             &relay,
             &json!({"clientAddress": "Connection", "proxyProtocol": null}),
         )?;
-        answers("Connection, a pod", &inside(edge)?, "250", "")?;
-        older(&relay, &|| inside(edge))?;
+        check_reply("Connection, a pod", &inside(edge)?, "250", "")?;
+        check_legacy_pool(&relay, &|| inside(edge))?;
         cluster.kubectl(&["delete", "namespace", INGRESS, "--wait=false"])?;
         relay
             .kubectl(&["delete", "relaydomain", "proxied"])
@@ -192,7 +196,7 @@ fn strangers_behind_a_proxy_in_a_permitted_network_do_not_relay() {
 }
 
 /// A pool that is older than the field goes on as before, also after the operator started again, until it gets a load balancer.
-fn older(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> Result<()> {
+fn check_legacy_pool(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> Result<()> {
     let mark = |value: &str| {
         let mark = format!("postroad.dev/missing-client-address{value}");
         let all = ["annotate", "--overwrite", "deployment/postroad-edge", &mark];
@@ -200,14 +204,14 @@ fn older(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> Result<()> {
     };
     // As operators made it that did not know the field.
     mark("-")?;
-    relay.until("the operator sees an older pool", SOON, || {
+    relay.until("the operator sees an older pool", SHORT_TIMEOUT, || {
         let path = "{.metadata.annotations.postroad\\.dev/missing-client-address}";
         let kept = relay.field("deployment/postroad-edge", path)?;
         ensure!(kept == "AsBefore", "{kept}");
         Ok(())
     })?;
-    state(relay, &json!({"clientAddress": null}))?;
-    answers("an older pool", &inside()?, "250", "")?;
+    update_edge_pool(relay, &json!({"clientAddress": null}))?;
+    check_reply("an older pool", &inside()?, "250", "")?;
     let restart = ["rollout", "restart", "deployment/postroad-operator"];
     let status = ["rollout", "status", "deployment/postroad-operator"];
     for command in [restart, status] {
@@ -215,14 +219,14 @@ fn older(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> Result<()> {
         relay.cluster.kubectl(&all)?;
     }
     let service = |type_: &str| json!({"service": {"type": type_}});
-    relay.change("edgepool", &service("LoadBalancer"))?;
-    relay.until("the Service is open to the world", COMES_UP, || {
+    relay.patch_spec("edgepool", &service("LoadBalancer"))?;
+    relay.until("the Service is open to the world", STARTUP_TIMEOUT, || {
         let type_ = relay.field("service/postroad-edge", "{.spec.type}")?;
         ensure!(type_ == "LoadBalancer", "{type_}");
         Ok(())
     })?;
-    let said = inside()?;
-    answers("with a load balancer", &said, "451 4.7.1", "clientAddress")?;
-    state(relay, &service("ClusterIP"))?;
+    let reply = inside()?;
+    check_reply("with a load balancer", &reply, "451 4.7.1", "clientAddress")?;
+    update_edge_pool(relay, &service("ClusterIP"))?;
     mark("=Refuse").map(drop)
 }

@@ -4,11 +4,11 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use harness::kubernetes::{World, checkout};
+use harness::kubernetes::{ExternalMailServer, checkout};
 
-use crate::dkim::{CLOCK, Domain};
+use crate::dkim::{CLOCK_ANNOTATION, Domain};
 use crate::operator;
-use crate::relay::{INSTALLED, Relay};
+use crate::relay::{INSTALL_DURATION, Relay};
 
 const PAGE: &str = "docs/install.md";
 const SECTIONS: [&str; 3] = ["Operator and relay", "A domain", "A first message"];
@@ -20,11 +20,11 @@ pub fn block(number: usize) -> Result<String> {
 
 /// The first shell block under a heading.
 pub fn section(page: &str, heading: &str) -> Result<String> {
-    block_of(page, &format!("\n## {heading}\n"), 0).with_context(|| format!("{page}, {heading}"))
+    shell_block(page, &format!("\n## {heading}\n"), 0).with_context(|| format!("{page}, {heading}"))
 }
 
 /// One shell block of the section that follows the text `section`.
-pub fn block_of(page: &str, section: &str, number: usize) -> Result<String> {
+pub fn shell_block(page: &str, section: &str, number: usize) -> Result<String> {
     let text = fs::read_to_string(checkout().join(page))?;
     let (_, section) = text.split_once(section).context("the section is gone")?;
     let section = section.split("\n## ").next().unwrap_or_default();
@@ -37,14 +37,14 @@ pub fn block_of(page: &str, section: &str, number: usize) -> Result<String> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn what_the_readme_says_relays_a_message_to_a_postfix_outside_and_signs_it() {
-    crate::explained("mail", |cluster| {
+fn install_guide_relays_signed_mail_to_external_postfix() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
-        operator::runs_with(&relay, operator::TEST_CLOCK)?;
+        operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
         // Keys of an earlier run outlived their domain, and would be taken over.
         let old = "postroad.dev/relay-domain=example-com";
         relay.kubectl(&["delete", "secrets", "-l", old])?;
-        let world = World::start()?;
+        let world = ExternalMailServer::start()?;
         let domain = Domain {
             relay: &relay,
             world: &world,
@@ -58,24 +58,24 @@ fn what_the_readme_says_relays_a_message_to_a_postfix_outside_and_signs_it() {
         let mail = block(2)?;
         let first = SECTIONS[2];
         cluster.shell(&mail).context(first)?;
-        let signers = domain.verified("alice", 1)?;
+        let signers = domain.verify_last_message("alice", 1)?;
         ensure!(
             signers.is_empty(),
             "{signers:?} sign, and nobody published them"
         );
         eprintln!(
             "installed in {:?}; a new domain is in effect everywhere after {declared:?}, and the first message arrived after {:?}",
-            INSTALLED.get(),
+            INSTALL_DURATION.get(),
             start.elapsed()
         );
 
         let start = Instant::now();
-        let clock = format!("{}={}", CLOCK.0, CLOCK.1);
+        let clock = format!("{}={}", CLOCK_ANNOTATION.0, CLOCK_ANNOTATION.1);
         relay.kubectl(&["annotate", "relaydomain/example-com", &clock])?;
         domain.publish(&mut server, &domain.records(2)?);
-        let active = domain.active("both keys sign", |active| active.len() == 2)?;
+        let active = domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
         cluster.shell(&mail).context(first)?;
-        let signers = domain.verified("alice", 2)?;
+        let signers = domain.verify_last_message("alice", 2)?;
         ensure!(
             signers == active,
             "{signers:?} signed, and {active:?} should have"

@@ -34,12 +34,12 @@ pub const SERVICE_PORT: u16 = 25;
 /// SMTP of each of their pods: its `containerPort`.
 pub const POD_PORT: u16 = 2525;
 /// Pods start, find each other and elect: seconds on a quiet machine.
-pub const COMES_UP: Duration = Duration::from_secs(300);
+pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// What nothing holds up.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the first installation took until the relay was ready; set by whichever test made it.
-pub static INSTALLED: OnceLock<Duration> = OnceLock::new();
+pub static INSTALL_DURATION: OnceLock<Duration> = OnceLock::new();
 
 /// See the module.
 pub struct Relay<'a> {
@@ -56,11 +56,11 @@ impl<'a> Relay<'a> {
         let relay = Relay { cluster };
         let mut whole = true;
         for (release, namespace) in RELEASES {
-            whole &= deployed(cluster, release, namespace)?;
+            whole &= is_deployed(cluster, release, namespace)?;
         }
         if !whole {
             // The manual's lines are for a cluster that has neither; an installation that broke off may have left one.
-            relay.forget_mail()?;
+            relay.force_delete_queues()?;
             relay.uninstall()?;
             relay.install()?;
         }
@@ -85,12 +85,12 @@ impl<'a> Relay<'a> {
             .context("the first commands of docs/install.md")?;
         let took = start.elapsed();
         eprintln!("both charts are installed and the relay is ready after {took:?}");
-        INSTALLED.get_or_init(|| took);
+        INSTALL_DURATION.get_or_init(|| took);
         Ok(())
     }
 
     /// Lets a queue go that waits for its mail to be delivered: whoever would take it ended with an earlier test.
-    fn forget_mail(&self) -> Result<()> {
+    fn force_delete_queues(&self) -> Result<()> {
         let may_go = "postroad.dev/force-forget=true";
         let annotate = ["annotate", "--overwrite", "queuepools", "--all", may_go];
         if self.kubectl(&annotate).is_err() {
@@ -98,17 +98,21 @@ impl<'a> Relay<'a> {
             return Ok(());
         }
         let waits = "jsonpath={.items[*].metadata.deletionTimestamp}";
-        self.until("no queue waits for its mail", SOON, || {
+        self.until("no queue waits for its mail", SHORT_TIMEOUT, || {
             let waits = self.kubectl(&["get", "queuepools", "-o", waits])?;
             ensure!(waits.is_empty(), "deleted {waits}");
             Ok(())
         })?;
         // The nodes that delivered for it are the operator's to take away, which is uninstalled next.
-        self.until("no nodes go on for a queue that is gone", SOON, || {
-            let left = self.kubectl(&["get", "deployments,queuepools", "-o", "name"])?;
-            ensure!(left.is_empty() || left.contains("queuepool"), "{left}");
-            Ok(())
-        })
+        self.until(
+            "no nodes go on for a queue that is gone",
+            SHORT_TIMEOUT,
+            || {
+                let left = self.kubectl(&["get", "deployments,queuepools", "-o", "name"])?;
+                ensure!(left.is_empty() || left.contains("queuepool"), "{left}");
+                Ok(())
+            },
+        )
     }
 
     /// Takes away what of both charts is there; returns when no node runs.
@@ -118,7 +122,7 @@ impl<'a> Relay<'a> {
             let mut uninstall = self.cluster.tool("helm4", &uninstall);
             run(uninstall.arg("--ignore-not-found"))?;
         }
-        self.until("all pods are gone", COMES_UP, || {
+        self.until("all pods are gone", STARTUP_TIMEOUT, || {
             let pods = self.kubectl(&["get", "pods", "-o", "name"])?;
             ensure!(pods.is_empty(), "{pods}");
             Ok(())
@@ -151,13 +155,14 @@ impl<'a> Relay<'a> {
         self.cluster
             .kubectl(&[delete.as_slice(), &["--wait=false"]].concat())?;
         self.kubectl(&["delete", "relaydomains", "--all"])?;
-        operator::runs_as_usual(self)?;
+        operator::reset_env(self)?;
         // Put, not merged: what the chart does not name becomes the default, the number of nodes too.
         let manifest = ["get", "manifest", "relay", "--namespace", MAIL];
         let manifest = run(&mut self.cluster.tool("helm4", &manifest))?;
         // The operator may write a status between kubectl's reading and its writing.
-        self.until("everything is as the chart made it", SOON, || {
-            self.cluster.feed(&["replace", "-f", "-"], &manifest)
+        self.until("everything is as the chart made it", SHORT_TIMEOUT, || {
+            self.cluster
+                .kubectl_with_stdin(&["replace", "-f", "-"], &manifest)
         })?;
         // Helm 4 takes away only what says that it is Helm's, and that does not stand in the manifest.
         let owned = ["annotate", "--overwrite", "-f", "-"];
@@ -166,30 +171,30 @@ impl<'a> Relay<'a> {
             "meta.helm.sh/release-namespace=mail",
         ];
         let annotate = [owned.as_slice(), &by].concat();
-        self.cluster.feed(&annotate, &manifest)?;
+        self.cluster.kubectl_with_stdin(&annotate, &manifest)?;
         // A cluster that names no image goes on with the last one.
         if self.field("relaycluster/postroad", "{.status.image}")? != IMAGE {
-            self.change("relaycluster", &json!({"image": IMAGE}))?;
+            self.patch_spec("relaycluster", &json!({"image": IMAGE}))?;
         }
-        self.runs(IMAGE)?;
+        self.wait_for_image(IMAGE)?;
         self.cluster.kubectl(&delete)?;
-        self.settled()
+        self.wait_until_ready()
     }
 
     /// Waits until each pool has as many nodes as the charts make, all as declared, and the relay is ready.
-    pub fn settled(&self) -> Result<()> {
+    pub fn wait_until_ready(&self) -> Result<()> {
         for (pool, nodes) in POOLS {
-            self.scaled(pool, nodes)?;
+            self.wait_for_replicas(pool, nodes)?;
         }
-        self.wait("relaycluster/postroad", "condition=Ready", COMES_UP)
+        self.wait("relaycluster/postroad", "condition=Ready", STARTUP_TIMEOUT)
     }
 
     /// Waits until each of as many nodes as the charts make has this image.
-    pub fn runs(&self, image: &str) -> Result<()> {
+    pub fn wait_for_image(&self, image: &str) -> Result<()> {
         let count: usize = POOLS.iter().map(|(_, nodes)| nodes).sum();
         let nodes = ["get", "pods", "-l", "app.kubernetes.io/name=postroad"];
         let path = "jsonpath={.items[*].spec.containers[0].image}";
-        self.until(&format!("every node has {image}"), COMES_UP, || {
+        self.until(&format!("every node has {image}"), STARTUP_TIMEOUT, || {
             let images = self.kubectl(&[nodes.as_slice(), &["-o", path]].concat())?;
             let images: Vec<&str> = images.split_whitespace().collect();
             let new = images.iter().filter(|found| **found == image).count();
@@ -199,7 +204,7 @@ impl<'a> Relay<'a> {
     }
 
     /// Merges this into the spec of the relay's object of a kind; `null` takes a field away.
-    pub fn change(&self, kind: &str, spec: &Value) -> Result<()> {
+    pub fn patch_spec(&self, kind: &str, spec: &Value) -> Result<()> {
         let patch = json!({ "spec": spec }).to_string();
         self.kubectl(&["patch", kind, "postroad", "--type=merge", "-p", &patch])
             .map(drop)
@@ -213,7 +218,7 @@ impl<'a> Relay<'a> {
     }
 
     /// Waits until a pool has so many nodes, all of them as it is declared now and ready, and nothing is under way.
-    pub fn scaled(&self, pool: &str, nodes: usize) -> Result<()> {
+    pub fn wait_for_replicas(&self, pool: &str, nodes: usize) -> Result<()> {
         let what = format!("{pool} has {nodes} nodes");
         let condition = |type_: &str, field: &str| {
             format!("{{.status.conditions[?(@.type=='{type_}')].{field}}}")
@@ -230,7 +235,7 @@ impl<'a> Relay<'a> {
         ]
         .join("|");
         let number = nodes.to_string();
-        self.until(&what, COMES_UP, || {
+        self.until(&what, STARTUP_TIMEOUT, || {
             let seen = self.field(&format!("{pool}/postroad"), &fields)?;
             let words: Vec<&str> = seen.split('|').collect();
             let generation = words[0];
@@ -269,8 +274,13 @@ impl<'a> Relay<'a> {
     }
 
     /// Waits until something is so.
-    pub fn until<T>(&self, what: &str, limit: Duration, so: impl Fn() -> Result<T>) -> Result<T> {
-        self.cluster.until(what, limit, so)
+    pub fn until<T>(
+        &self,
+        what: &str,
+        limit: Duration,
+        check: impl Fn() -> Result<T>,
+    ) -> Result<T> {
+        self.cluster.until(what, limit, check)
     }
 
     /// `kubectl` in the relay's namespace.
@@ -301,7 +311,7 @@ impl<'a> Relay<'a> {
 }
 
 /// Whether a release is installed whole: one that broke off has a status too.
-fn deployed(cluster: &Kubernetes, release: &str, namespace: &str) -> Result<bool> {
+fn is_deployed(cluster: &Kubernetes, release: &str, namespace: &str) -> Result<bool> {
     let list = ["list", "--namespace", namespace, "--deployed", "--short"];
     let found = run(&mut cluster.tool("helm4", &list))?;
     Ok(found.lines().any(|name| name == release))

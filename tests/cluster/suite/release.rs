@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{IMAGE, checkout};
-use harness::process::{Judge, Verdict};
+use harness::process::{Verdict, VerdictFn};
 
-use crate::readme::block_of;
-use crate::relay::{MAIL, OPERATOR, Relay, SOON};
+use crate::readme::shell_block;
+use crate::relay::{MAIL, OPERATOR, Relay, SHORT_TIMEOUT};
 use crate::traffic::{self, Traffic};
-use crate::upgrade::came_in_order;
+use crate::upgrade::check_rollout_order;
 
 const PAGE: &str = "docs/upgrade.md";
 const SECTION: &str = "\n## On Kubernetes\n";
 /// What `tests/first-release-image` builds.
-const OLD: &str = "ghcr.io/postroad/postroad:f4e3126";
+const FIRST_RELEASE_IMAGE: &str = "ghcr.io/postroad/postroad:f4e3126";
 /// The longest time without a 250: an election or two.
-const ELECTIONS: Duration = Duration::from_secs(20);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// Messages that are deferred once, so that they wait in the queue while its programs change.
 const DEFERRED: u64 = 3;
 
@@ -42,22 +42,26 @@ fn shell(relay: &Relay<'_>, lines: &str) -> Result<String> {
     let plugins = tempfile::tempdir()?;
     let path = plugins.path();
     std::os::unix::fs::symlink(programs.join("postroad"), path.join("kubectl-postroad"))?;
-    relay
-        .cluster
-        .shell(&format!("PATH={path:?}:$PATH previous={OLD}\n{lines}"))
+    relay.cluster.shell(&format!(
+        "PATH={path:?}:$PATH previous={FIRST_RELEASE_IMAGE}\n{lines}"
+    ))
 }
 
-fn follow(relay: &Relay<'_>, step: Step) -> Result<String> {
-    shell(relay, &block_of(PAGE, SECTION, step as usize)?)
+fn run_step(relay: &Relay<'_>, step: Step) -> Result<String> {
+    shell(relay, &shell_block(PAGE, SECTION, step as usize)?)
 }
 
 /// Repeats a step until it prints these words.
-fn follow_until(relay: &Relay<'_>, step: Step, words: &str) -> Result<()> {
-    relay.until(&format!("the queue says {words:?}"), 3 * SOON, || {
-        let said = follow(relay, step)?;
-        ensure!(said.contains(words), "{said}");
-        Ok(())
-    })
+fn run_step_until(relay: &Relay<'_>, step: Step, words: &str) -> Result<()> {
+    relay.until(
+        &format!("the queue says {words:?}"),
+        3 * SHORT_TIMEOUT,
+        || {
+            let output = run_step(relay, step)?;
+            ensure!(output.contains(words), "{output}");
+            Ok(())
+        },
+    )
 }
 
 fn install_first_release(relay: &Relay<'_>) -> Result<()> {
@@ -75,11 +79,11 @@ fn install_first_release(relay: &Relay<'_>) -> Result<()> {
          helm install postroad charts/postroad --namespace postroad-system --create-namespace --set image.tag=f4e3126 --wait
          helm install relay charts/postroad-cluster --namespace mail --set 'cluster.access.networks={{10.0.0.0/8}}'"
     ))?;
-    relay.runs(OLD)?;
-    relay.settled()
+    relay.wait_for_image(FIRST_RELEASE_IMAGE)?;
+    relay.wait_until_ready()
 }
 
-fn defer_the_first_once() -> Judge {
+fn defer_the_first_once() -> VerdictFn {
     let seen = Mutex::new(BTreeSet::new());
     Box::new(move |id| {
         if id < DEFERRED && seen.lock().unwrap().insert(id) {
@@ -92,27 +96,29 @@ fn defer_the_first_once() -> Judge {
 
 #[test]
 #[ignore = "needs a new cluster of tests/cluster/up, and builds the first release once"]
-fn the_first_release_is_upgraded_under_load_and_taken_back_while_the_format_is_held() {
-    crate::explained(MAIL, |cluster| {
+fn first_release_upgrades_and_rolls_back_under_load() {
+    crate::with_diagnostics(MAIL, |cluster| {
         let relay = Relay { cluster };
         install_first_release(&relay)?;
-        let traffic = Traffic::judged(&relay, "release", defer_the_first_once())?;
+        let traffic = Traffic::start_with_judge(&relay, "release", defer_the_first_once())?;
         let members = relay.pods("queuepool")?;
         let change = |step: Step, image: &str, domain: &str| -> Result<()> {
             let start = Instant::now();
-            follow(&relay, step)?;
-            relay.until("an operator of today holds the Lease", 2 * SOON, || {
-                new_operator_leads(&relay)
-            })?;
+            run_step(&relay, step)?;
+            relay.until(
+                "an operator of today holds the Lease",
+                2 * SHORT_TIMEOUT,
+                || new_operator_leads(&relay),
+            )?;
             // The operator can configure these nodes. No mail goes to this domain.
             traffic::declare(&relay, domain, 9)?;
             relay.wait(
                 &format!("relaydomain/{domain}"),
                 "condition=Programmed",
-                2 * SOON,
+                2 * SHORT_TIMEOUT,
             )?;
-            relay.runs(image)?;
-            relay.settled()?;
+            relay.wait_for_image(image)?;
+            relay.wait_until_ready()?;
             ensure!(
                 relay.pods("queuepool")? == members,
                 "a queue node lost its data and was replaced"
@@ -121,22 +127,22 @@ fn the_first_release_is_upgraded_under_load_and_taken_back_while_the_format_is_h
                 "{step:?}: all nodes run {image} after {:?}",
                 start.elapsed()
             );
-            traffic.passes(100)
+            traffic.wait_for_acks(100)
         };
 
-        change(Step::Operator, OLD, "operator")?;
+        change(Step::Operator, FIRST_RELEASE_IMAGE, "operator")?;
         // These nodes acknowledge by expiry times only.
         crate::authority::rotate(&relay)?;
         change(Step::Nodes, IMAGE, "upgraded")?;
-        came_in_order(&relay)?;
-        follow_until(&relay, Step::Hold, "held back")?;
-        change(Step::Back, OLD, "back")?;
+        check_rollout_order(&relay)?;
+        run_step_until(&relay, Step::Hold, "held back")?;
+        change(Step::Back, FIRST_RELEASE_IMAGE, "back")?;
         change(Step::Nodes, IMAGE, "again")?;
         let state = shell(&relay, "kubectl postroad upgrade --namespace mail")?;
         ensure!(state.contains("held back"), "{state}");
-        follow_until(&relay, Step::Finish, "the newest stored format is in force")?;
-        traffic.passes(200)?;
-        traffic.end(ELECTIONS)
+        run_step_until(&relay, Step::Finish, "the newest stored format is in force")?;
+        traffic.wait_for_acks(200)?;
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }
 
@@ -153,9 +159,9 @@ fn new_operator_leads(relay: &Relay<'_>) -> Result<()> {
 #[test]
 #[ignore = "needs a new cluster of tests/cluster/up, and builds the first release once"]
 fn the_first_release_takes_many_domains() {
-    crate::explained(MAIL, |cluster| {
+    crate::with_diagnostics(MAIL, |cluster| {
         let relay = Relay { cluster };
         install_first_release(&relay)?;
-        crate::domains::come_and_go(&relay)
+        crate::domains::create_and_delete_domains(&relay)
     });
 }

@@ -7,29 +7,29 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::operator;
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 /// Nodes that drain hold nobody up.
-const NO_BREAK: Duration = Duration::from_secs(10);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
 /// A leader that goes is followed by another within an election or two.
-const ELECTIONS: Duration = Duration::from_secs(20);
+const MAX_ELECTION_GAP: Duration = Duration::from_secs(20);
 /// Of the one Kubernetes node (`tests/cluster/up`).
 const ZONE: &str = "a";
 /// What the operator writes when a queue node comes, and when it goes (`operator/src/queue_pool/act.rs`).
-const COMES: [&str; 5] = [
+const SCALE_OUT_WRITES: [&str; 5] = [
     "claim-created",
     "certificate-made",
     "claim-marked",
     "pod-created",
     "node-added",
 ];
-const GOES: [&str; 3] = ["node-removed", "pod-deleted", "claim-retired"];
+const SCALE_IN_WRITES: [&str; 3] = ["node-removed", "pod-deleted", "claim-retired"];
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn edges_and_delivery_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "stateless")?;
         for nodes in [4, 2] {
@@ -37,40 +37,42 @@ fn edges_and_delivery_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refuse
             // Both at once: neither knows of the other.
             relay.scale("edgepool", nodes)?;
             relay.scale("deliverypool", nodes)?;
-            relay.scaled("edgepool", nodes)?;
-            relay.scaled("deliverypool", nodes)?;
+            relay.wait_for_replicas("edgepool", nodes)?;
+            relay.wait_for_replicas("deliverypool", nodes)?;
             eprintln!(
                 "edges and delivery nodes: {nodes} after {:?}",
                 start.elapsed()
             );
-            traffic.passes(100)?;
+            traffic.wait_for_acks(100)?;
         }
-        traffic.end(NO_BREAK)
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn queue_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let before = relay.pods("queuepool")?;
         let traffic = Traffic::start(&relay, "queue")?;
         for nodes in [5, 3] {
             let start = Instant::now();
             relay.scale("queuepool", nodes)?;
-            relay.scaled("queuepool", nodes)?;
+            relay.wait_for_replicas("queuepool", nodes)?;
             let groups = relay.field("queuepool/postroad", "{.status.groups}")?;
             eprintln!(
                 "queue nodes: {nodes} after {:?}; groups {groups}",
                 start.elapsed()
             );
-            relay.until("copies are shared out", SOON, || spread(&relay, nodes))?;
+            relay.until("copies are shared out", SHORT_TIMEOUT, || {
+                check_replicas_balanced(&relay, nodes)
+            })?;
             let zones = relay.field("queuepool/postroad", "{.status.members[*].zone}")?;
             ensure!(zones.split(' ').eq(vec![ZONE; nodes]), "{zones}");
-            traffic.passes(100)?;
+            traffic.wait_for_acks(100)?;
         }
-        traffic.end(ELECTIONS)?;
+        traffic.end(MAX_ELECTION_GAP)?;
         // Those that came last went first, and their volumes say of whom they were.
         ensure!(relay.pods("queuepool")? == before, "other nodes stayed");
         let retired = "{.items[*].metadata.annotations.postroad\\.dev/retired-node-id}";
@@ -85,17 +87,17 @@ fn queue_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_queue_node_comes_and_goes_though_the_operator_dies_after_everything_that_it_writes() {
-    crate::explained("mail", |cluster| {
+fn queue_pool_scales_despite_operator_crash_after_each_write() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "frail")?;
-        operator::runs_with(&relay, operator::DIES_AT_WRITES)?;
+        operator::restart_with_env(&relay, operator::CRASH_AFTER_WRITES)?;
         let all = RefCell::new(BTreeSet::new());
-        for (nodes, writes) in [(4, COMES.as_slice()), (3, &GOES)] {
+        for (nodes, writes) in [(4, SCALE_OUT_WRITES.as_slice()), (3, &SCALE_IN_WRITES)] {
             let start = Instant::now();
             relay.scale("queuepool", nodes)?;
-            relay.until("the operator gets there", COMES_UP, || {
-                let died = operator::deaths(&relay)?;
+            relay.until("the operator gets there", STARTUP_TIMEOUT, || {
+                let died = operator::take_crash_points(&relay)?;
                 all.borrow_mut().extend(died);
                 let all = all.borrow();
                 let missing: Vec<_> = writes
@@ -109,17 +111,17 @@ fn a_queue_node_comes_and_goes_though_the_operator_dies_after_everything_that_it
                 );
                 Ok(())
             })?;
-            relay.scaled("queuepool", nodes)?;
+            relay.wait_for_replicas("queuepool", nodes)?;
             eprintln!("queue nodes: {nodes} after {:?}", start.elapsed());
         }
         eprintln!("the operator died after each of: {:?}", all.borrow());
-        operator::runs_as_usual(&relay)?;
-        traffic.end(ELECTIONS)
+        operator::reset_env(&relay)?;
+        traffic.end(MAX_ELECTION_GAP)
     });
 }
 
 /// Each node of the queue holds copies, and its three copies of each of 17 groups are shared out evenly.
-fn spread(relay: &Relay<'_>, nodes: usize) -> Result<()> {
+fn check_replicas_balanced(relay: &Relay<'_>, nodes: usize) -> Result<()> {
     let held = relay.field("queuepool/postroad", "{.status.members[*].groups}")?;
     let held: Vec<usize> = held
         .split_whitespace()
@@ -138,7 +140,7 @@ fn spread(relay: &Relay<'_>, nodes: usize) -> Result<()> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_api_server_refuses_fewer_queue_nodes_than_copies_and_says_why() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let refusal = relay
             .scale("queuepool", 2)
@@ -147,6 +149,6 @@ fn the_api_server_refuses_fewer_queue_nodes_than_copies_and_says_why() {
             .unwrap_or_default();
         let text = "fewer nodes than copies: replicas must be at least replicationFactor";
         ensure!(refusal.contains(text), "not refused: {refusal}");
-        relay.scaled("queuepool", 3)
+        relay.wait_for_replicas("queuepool", 3)
     });
 }

@@ -8,46 +8,46 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use crate::administrator;
-use crate::dkim::{Domain, Knot, on_a_fast_clock};
-use crate::relay::{Relay, SOON};
+use crate::dkim::{Domain, Knot, with_fast_clock};
+use crate::relay::{Relay, SHORT_TIMEOUT};
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_key_signs_after_its_record_was_seen_is_followed_by_another_and_falls_with_its_record() {
-    on_a_fast_clock("signed", |domain, server| {
+fn dkim_key_activates_rotates_and_fails_with_its_record() {
+    with_fast_clock("signed", |domain, server| {
         let relay = domain.relay;
-        domain.forget_keys()?;
+        domain.delete_old_keys()?;
         domain.declare(&json!({"mode": "Managed"}))?;
         let records = domain.records(2)?;
         ensure!(
-            domain.signers("anna")?.is_empty(),
+            domain.send_and_verify("anna")?.is_empty(),
             "signed before the record was seen"
         );
 
         let start = Instant::now();
         domain.publish(server, &records);
-        let first = domain.active("both keys sign", |active| active.len() == 2)?;
+        let first = domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
         eprintln!(
             "{first:?} sign {:?} after they were published",
             start.elapsed()
         );
         ensure!(
-            domain.signers("bert")? == first,
+            domain.send_and_verify("bert")? == first,
             "others sign than the status says"
         );
 
         relay.kubectl(&["annotate", "relaydomain/signed", "postroad.dev/rotate=once"])?;
         let records = domain.records(4)?;
         ensure!(
-            domain.signers("carl")? == first,
+            domain.send_and_verify("carl")? == first,
             "new keys sign before their records were seen"
         );
         domain.publish(server, &records);
-        let second = domain.active("the next keys sign", |active| {
+        let second = domain.wait_for_selectors("the next keys sign", |active| {
             active.len() == 2 && active.is_disjoint(&first)
         })?;
         ensure!(
-            domain.signers("dora")? == second,
+            domain.send_and_verify("dora")? == second,
             "others sign than the status says"
         );
 
@@ -57,7 +57,8 @@ fn a_key_signs_after_its_record_was_seen_is_followed_by_another_and_falls_with_i
             .filter(|(name, _)| !name.starts_with(&format!("{gone}.")))
             .collect();
         domain.publish(server, &others);
-        let left = domain.active("one key is left", |active| !active.contains(&gone))?;
+        let left =
+            domain.wait_for_selectors("one key is left", |active| !active.contains(&gone))?;
         ensure!(
             left.len() == 1 && left.is_subset(&second),
             "{left:?} of {second:?}"
@@ -69,15 +70,15 @@ fn a_key_signs_after_its_record_was_seen_is_followed_by_another_and_falls_with_i
         let events = relay.kubectl(&["get", "events"])?;
         ensure!(events.contains("RecordGone"), "no event says it:\n{events}");
         ensure!(
-            domain.signers("emil")? == left,
+            domain.send_and_verify("emil")? == left,
             "the key without a record still signs"
         );
 
         let last = left.first().context("one is left")?;
         revoke(relay, last)?;
-        domain.active("none signs", BTreeSet::is_empty)?;
+        domain.wait_for_selectors("none signs", BTreeSet::is_empty)?;
         ensure!(
-            domain.signers("fred")?.is_empty(),
+            domain.send_and_verify("fred")?.is_empty(),
             "the revoked key still signs"
         );
         waits_for_a_key(domain, server, last)?;
@@ -105,31 +106,42 @@ fn waits_for_a_key(domain: &Domain<'_>, server: &mut Knot, revoked: &str) -> Res
     relay.kubectl(&["patch", "relaydomain/signed", "--type=merge", "-p", &patch])?;
     let seen = "{.metadata.generation} {.status.conditions[?(@.type=='Programmed')].observedGeneration} \
                 {.status.conditions[?(@.type=='Programmed')].status}";
-    relay.until("every node knows that mail must wait", SOON, || {
-        let seen = relay.field("relaydomain/signed", seen)?;
-        let words: Vec<&str> = seen.split(' ').collect();
-        ensure!(
-            words.len() == 3 && words[0] == words[1] && words[2] == "True",
-            "{seen}"
-        );
-        Ok(())
-    })?;
+    relay.until(
+        "every node knows that mail must wait",
+        SHORT_TIMEOUT,
+        || {
+            let seen = relay.field("relaydomain/signed", seen)?;
+            let words: Vec<&str> = seen.split(' ').collect();
+            ensure!(
+                words.len() == 3 && words[0] == words[1] && words[2] == "True",
+                "{seen}"
+            );
+            Ok(())
+        },
+    )?;
     domain.send("gina")?;
-    relay.until("the message waits, and says for what", SOON, || {
-        let list = administrator::ask(relay, &["queue", "list"])?;
-        ensure!(
-            list.contains("signed.test") && list.to_lowercase().contains("key"),
-            "{list}"
-        );
-        Ok(())
-    })?;
+    relay.until(
+        "the message waits, and says for what",
+        SHORT_TIMEOUT,
+        || {
+            let list = administrator::run_command(relay, &["queue", "list"])?;
+            ensure!(
+                list.contains("signed.test") && list.to_lowercase().contains("key"),
+                "{list}"
+            );
+            Ok(())
+        },
+    )?;
     // The first two still verify what is under way, one may come back, and two follow that one and the revoked one.
     let records = domain.records(5)?;
     domain.publish(server, &records);
-    domain.active("another key signs", |active| {
+    domain.wait_for_selectors("another key signs", |active| {
         !active.is_empty() && !active.contains(revoked)
     })?;
-    administrator::ask(relay, &["queue", "retry", "--all", "--yes"])?;
-    ensure!(!domain.verified("gina", 1)?.is_empty(), "it went unsigned");
+    administrator::run_command(relay, &["queue", "retry", "--all", "--yes"])?;
+    ensure!(
+        !domain.verify_last_message("gina", 1)?.is_empty(),
+        "it went unsigned"
+    );
     Ok(())
 }

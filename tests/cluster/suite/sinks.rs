@@ -8,15 +8,15 @@ use anyhow::{Result, ensure};
 use harness::kubernetes::HOST;
 use serde_json::{Value, json};
 
-use crate::relay::{MAIL, Relay, SOON};
-use crate::traffic::{accepted, declare};
+use crate::relay::{MAIL, Relay, SHORT_TIMEOUT};
+use crate::traffic::{declare, wait_until_accepted};
 use crate::{administrator, smtp};
 
 const TENANT: &str = "hooked";
 
 /// Answers one request, and appends its body to `bodies`.
 fn receive(stream: TcpStream, bodies: &Mutex<String>) -> Result<()> {
-    stream.set_read_timeout(Some(SOON))?;
+    stream.set_read_timeout(Some(SHORT_TIMEOUT))?;
     let (mut stream, mut length) = (BufReader::new(stream), 0);
     for line in stream.by_ref().lines() {
         let line = line?.to_ascii_lowercase();
@@ -58,7 +58,7 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
             "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {TENANT}}}\n"
         ))?;
         let access = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "sinkNetworks": [format!("{HOST}/32")]});
-        relay.change("relaycluster", &json!({"access": access}))?;
+        relay.patch_spec("relaycluster", &json!({"access": access}))?;
         let apply = |kind: &str, name: &str, mut spec: Value| {
             spec["clusterRef"] = json!({"name": "postroad", "namespace": MAIL});
             let metadata = json!({"name": name, "namespace": TENANT});
@@ -66,7 +66,7 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
             cluster.apply(&object.to_string())
         };
         let has_reason = |sink: &str, reason: &str| {
-            relay.until(&format!("{sink} is {reason}"), SOON, || {
+            relay.until(&format!("{sink} is {reason}"), SHORT_TIMEOUT, || {
                 let path = "{.status.conditions[?(@.type=='Ready')].reason}";
                 let seen = cluster.field(TENANT, &format!("eventsink/{sink}"), path)?;
                 ensure!(seen == reason, "{seen}");
@@ -99,7 +99,7 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
             json!({"domain": "hooked.test", "inbound": inbound}),
         )?;
         declare(&relay, "foreign", port)?;
-        accepted(&relay, "bob@hooked.test")?;
+        wait_until_accepted(&relay, "bob@hooked.test")?;
         // One message for both tenants: the foreign event comes first in the same shard, so it cannot merely be late.
         let mut session = smtp::Session::open(relay.edge()?)?;
         for line in [
@@ -109,18 +109,18 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
             "DATA",
             "Subject: a\r\n\r\nb\r\n.",
         ] {
-            let reply = session.say(line)?;
+            let reply = session.command(line)?;
             ensure!(reply.starts_with(['2', '3']), "{line}: {reply}");
         }
-        let seen = relay.until("the sink has the tenant's event", SOON, || {
+        let seen = relay.until("the sink has the tenant's event", SHORT_TIMEOUT, || {
             let seen = bodies.lock().unwrap().clone();
             ensure!(seen.contains("bob@hooked.test"), "{seen}");
             Ok(seen)
         })?;
         ensure!(!seen.contains("ann@foreign.test"), "{seen}");
-        administrator::ask(&relay, &["queue", "drop", "--all", "--yes"])?;
+        administrator::run_command(&relay, &["queue", "drop", "--all", "--yes"])?;
         relay.kubectl(&["delete", "relaydomain", "foreign"])?;
-        relay.change("relaycluster", &json!({"access": null}))?;
+        relay.patch_spec("relaycluster", &json!({"access": null}))?;
         has_reason("own", "NamespaceNotAllowed")
     });
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use harness::child::run;
-use harness::kubernetes::{IMAGE, WORLD, World};
+use harness::kubernetes::{EXTERNAL_MX_ADDRESS, ExternalMailServer, IMAGE};
 
 use crate::in_namespace;
 
@@ -64,9 +64,9 @@ spec:
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
     in_namespace("smoke", |cluster| {
-        let world = World::start()?;
+        let world = ExternalMailServer::start()?;
         let start = Instant::now();
-        cluster.apply(&MANIFEST.replace("WORLD", WORLD))?;
+        cluster.apply(&MANIFEST.replace("WORLD", EXTERNAL_MX_ADDRESS))?;
         // The namespace's account appears a moment after the namespace, and no pod is admitted before.
         cluster.until(
             "the default service account",
@@ -84,7 +84,7 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
         ])?;
         eprintln!("the pod is ready after {:?}", start.elapsed());
 
-        let said = cluster.kubectl(&[
+        let version = cluster.kubectl(&[
             "-n",
             "smoke",
             "exec",
@@ -93,7 +93,7 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
             "/bin/postroad",
             "--version",
         ])?;
-        ensure!(said.starts_with("postroad "), "{said}");
+        ensure!(version.starts_with("postroad "), "{version}");
         let operator = cluster.kubectl(&[
             "-n",
             "smoke",

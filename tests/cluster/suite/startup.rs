@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 const NAMESPACE: &str = "startup";
 /// The longest interruption while leaders move.
-const ELECTIONS: Duration = Duration::from_secs(20);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 
 fn condition(type_: &str) -> String {
     format!("{{.status.conditions[?(@.type=='{type_}')]}}")
@@ -32,11 +32,11 @@ fn conditions_name_an_unbound_claim_and_a_pod_that_fits_nowhere() {
              --set queue.spec.storage.storageClassName=absent \
              --set edge.spec.template.nodeSelector.disk=absent"
         ))?;
-        cluster.until("the edge pool names its cause", SOON, || {
+        cluster.until("the edge pool names its cause", SHORT_TIMEOUT, || {
             let ready = cluster.field(NAMESPACE, "edgepool/postroad", &condition("Ready"))?;
             contains_all(&ready, &["fits on no Kubernetes node", "nodeSelector"])
         })?;
-        cluster.until("the cluster is stalled", COMES_UP, || {
+        cluster.until("the cluster is stalled", STARTUP_TIMEOUT, || {
             let stalled =
                 cluster.field(NAMESPACE, "relaycluster/postroad", &condition("Stalled"))?;
             contains_all(
@@ -50,7 +50,7 @@ fn conditions_name_an_unbound_claim_and_a_pod_that_fits_nowhere() {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "pruned")?;
         let pod = relay.pods("queuepool")?.pop().unwrap_or_default();
@@ -60,7 +60,7 @@ fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
         relay.kubectl(&["annotate", &claim, "argocd.argoproj.io/sync-options-"])?;
         relay.kubectl(&["label", &claim, "app.kubernetes.io/instance=postroad"])?;
         for object in [claim.as_str(), "secret/postroad-ca", "secret/postroad-seal"] {
-            relay.until(&format!("{object} is protected"), SOON, || {
+            relay.until(&format!("{object} is protected"), SHORT_TIMEOUT, || {
                 let metadata = relay.field(object, "{.metadata.labels} {.metadata.annotations}")?;
                 ensure!(
                     !metadata.contains("app.kubernetes.io/instance"),
@@ -71,15 +71,15 @@ fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
         }
 
         relay.kubectl(&["delete", &claim, "--wait=false"])?;
-        relay.until("the cluster is degraded", SOON, || {
+        relay.until("the cluster is degraded", SHORT_TIMEOUT, || {
             let degraded = relay.field("relaycluster/postroad", &condition("Degraded"))?;
             contains_all(&degraded, &[r#""True""#, "ClaimBeingDeleted", &pod])
         })?;
-        relay.until("the node is replaced", COMES_UP, || {
+        relay.until("the node is replaced", STARTUP_TIMEOUT, || {
             ensure!(!relay.pods("queuepool")?.contains(&pod), "{pod} still runs");
             Ok(())
         })?;
-        relay.scaled("queuepool", 3)?;
-        traffic.end(ELECTIONS)
+        relay.wait_for_replicas("queuepool", 3)?;
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }

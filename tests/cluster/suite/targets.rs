@@ -5,9 +5,9 @@ use harness::kubernetes::HOST;
 use harness::process::Sink;
 use tokio::runtime::Runtime;
 
-use crate::relay::{COMES_UP, Relay};
+use crate::relay::{Relay, STARTUP_TIMEOUT};
 use crate::smtp;
-use crate::traffic::accepted;
+use crate::traffic::wait_until_accepted;
 
 /// Ways to name the Service `mx` of the relay's own namespace.
 const TARGETS: [&str; 4] = [
@@ -37,13 +37,13 @@ fn delivers(relay: &Relay<'_>, sink: &Sink) -> Result<()> {
     }
     for (number, target) in TARGETS.iter().enumerate() {
         let recipient = format!("anybody@service-{number}.test");
-        accepted(relay, &recipient)?;
+        wait_until_accepted(relay, &recipient)?;
         let message = format!("X-Id: {number}\r\nSubject: to a Service\r\n\r\nOne line.");
         let answer = smtp::send(relay.edge()?, "sender@origin.test", &recipient, &message)?;
         ensure!(answer.starts_with("250"), "{target}: {answer}");
     }
     // The name server may know the Service a moment after the first message, which is tried again a minute later.
-    relay.until("mail arrives by each name", COMES_UP, || {
+    relay.until("mail arrives by each name", STARTUP_TIMEOUT, || {
         let copies = sink.copies();
         let missing = (0..)
             .zip(TARGETS)
@@ -57,7 +57,7 @@ fn delivers(relay: &Relay<'_>, sink: &Sink) -> Result<()> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn a_service_is_a_target_by_reference_and_by_each_of_its_names() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let runtime = Runtime::new()?;
         let sink = runtime.block_on(Sink::at(HOST))?;

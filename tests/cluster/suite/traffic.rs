@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use harness::kubernetes::{HOST, HOST_V6};
 use harness::process::client::Outcome;
-use harness::process::{Client, Judge, Load, Sink, Verdict, judge};
+use harness::process::{Client, Load, Sink, Verdict, VerdictFn, judge};
 use tokio::runtime::Runtime;
 
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp;
 
 /// Sessions at once.
@@ -18,7 +18,7 @@ const SESSIONS: usize = 4;
 /// Between two messages of one session: some forty messages a second, so that a machine with two cores has time for the rest.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Mail that was deferred comes again after five minutes; what is older than this is lost.
-const ARRIVES: Duration = Duration::from_secs(400);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// See the module.
 pub struct Traffic<'a> {
@@ -32,11 +32,15 @@ pub struct Traffic<'a> {
 impl<'a> Traffic<'a> {
     /// Declares the domain `<name>.test`, whose mail goes to this machine, and sends as soon as every edge takes it.
     pub fn start(relay: &'a Relay<'a>, name: &str) -> Result<Traffic<'a>> {
-        Traffic::judged(relay, name, Box::new(|_| Verdict::Accept))
+        Traffic::start_with_judge(relay, name, Box::new(|_| Verdict::Accept))
     }
 
     /// The same with a next hop that answers to each message as `judge` says.
-    pub fn judged(relay: &'a Relay<'a>, name: &str, judge: Judge) -> Result<Traffic<'a>> {
+    pub fn start_with_judge(
+        relay: &'a Relay<'a>,
+        name: &str,
+        judge: VerdictFn,
+    ) -> Result<Traffic<'a>> {
         Traffic::begin(relay, name, relay.edge()?, HOST, judge)
     }
 
@@ -55,7 +59,7 @@ impl<'a> Traffic<'a> {
         name: &str,
         edge: SocketAddr,
         next_hop: IpAddr,
-        judge: Judge,
+        judge: VerdictFn,
     ) -> Result<Traffic<'a>> {
         let runtime = Runtime::new()?;
         let sink = runtime.block_on(Sink::judging_at(next_hop, judge))?;
@@ -81,7 +85,7 @@ impl<'a> Traffic<'a> {
             sink,
             runtime,
         };
-        traffic.passes(20)?;
+        traffic.wait_for_acks(20)?;
         Ok(traffic)
     }
 
@@ -91,7 +95,7 @@ impl<'a> Traffic<'a> {
     }
 
     /// Checks that every attempt so far got 250: none was deferred, and no connection broke.
-    pub fn never_failed(&self) -> Result<()> {
+    pub fn check_no_failures(&self) -> Result<()> {
         for attempt in self.client.ledger.attempts().values().flatten() {
             ensure!(attempt.outcome == Outcome::Acked, "{attempt:?}");
         }
@@ -99,9 +103,10 @@ impl<'a> Traffic<'a> {
     }
 
     /// Waits until so many more messages got 250.
-    pub fn passes(&self, more: u64) -> Result<()> {
+    pub fn wait_for_acks(&self, more: u64) -> Result<()> {
         let count = self.acked() + more;
-        self.runtime.block_on(self.client.acked(count, COMES_UP))
+        self.runtime
+            .block_on(self.client.wait_for_acks(count, STARTUP_TIMEOUT))
     }
 
     /// Sends no more: every message that was begun got its 250.
@@ -109,18 +114,18 @@ impl<'a> Traffic<'a> {
         self.runtime.block_on(self.client.stop());
     }
 
-    /// Ends it, and judges as [`Traffic::arrived`] does.
-    pub fn end(mut self, silence: Duration) -> Result<()> {
-        self.passes(20)?;
+    /// Ends it, and judges as [`Traffic::verify_delivery`] does.
+    pub fn end(mut self, max_gap: Duration) -> Result<()> {
+        self.wait_for_acks(20)?;
         self.stop();
-        self.arrived(silence)
+        self.verify_delivery(max_gap)
     }
 
     /// Each message that got 250 must arrive as it was sent, none twice without a reason, and nothing may have been refused
-    /// for good; while it was sent, for no longer than `silence` nothing at all may have been accepted.
-    pub fn arrived(self, silence: Duration) -> Result<()> {
+    /// for good; while it was sent, for no longer than `max_gap` nothing at all may have been accepted.
+    pub fn verify_delivery(self, max_gap: Duration) -> Result<()> {
         let acked = self.acked();
-        let end = Instant::now() + ARRIVES;
+        let end = Instant::now() + DELIVERY_TIMEOUT;
         let tally = loop {
             let tally = judge(&self.client, &[&self.sink], &[]);
             if tally.lost.is_empty() {
@@ -141,15 +146,15 @@ impl<'a> Traffic<'a> {
         let ends = attempts.values().flatten().map(|attempt| attempt.ended);
         let (first, last) = (ends.clone().min(), ends.max());
         let (first, last) = first.zip(last).context("nothing was sent")?;
-        let longest = self.client.ledger.longest_silence(first, last);
+        let longest = self.client.ledger.longest_ack_gap(first, last);
         eprintln!(
             "{}: {tally}; in {:?}, the longest without a 250: {longest:?}",
             self.name,
             last - first
         );
         ensure!(
-            longest <= silence,
-            "for {longest:?} nothing was accepted, and {silence:?} is the most for this"
+            longest <= max_gap,
+            "for {longest:?} nothing was accepted, and {max_gap:?} is the most for this"
         );
         let delete = ["delete", "relaydomain", &self.name, "--ignore-not-found"];
         self.relay.kubectl(&delete).map(drop)
@@ -166,18 +171,18 @@ fn declare_at(relay: &Relay<'_>, name: &str, host: &str, port: u16) -> Result<()
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: mail}}\nspec:\n  \
          domain: {name}.test\n  inbound: {{targets: [{{host: '{host}', port: {port}}}]}}\n"
     ))?;
-    accepted(relay, &format!("anybody@{name}.test"))
+    wait_until_accepted(relay, &format!("anybody@{name}.test"))
 }
 
 /// Waits until every edge takes mail to a recipient, from anybody.
-pub fn accepted(relay: &Relay<'_>, recipient: &str) -> Result<()> {
-    accepted_from(relay, "sender@origin.test", recipient)
+pub fn wait_until_accepted(relay: &Relay<'_>, recipient: &str) -> Result<()> {
+    wait_until_accepted_from(relay, "sender@origin.test", recipient)
 }
 
 /// Waits until every edge takes mail of a sender to a recipient.
-pub fn accepted_from(relay: &Relay<'_>, sender: &str, recipient: &str) -> Result<()> {
+pub fn wait_until_accepted_from(relay: &Relay<'_>, sender: &str, recipient: &str) -> Result<()> {
     let what = format!("every edge takes mail from {sender} to {recipient}");
-    relay.until(&what, SOON, || {
+    relay.until(&what, SHORT_TIMEOUT, || {
         for pod in relay.pods("edgepool")? {
             let edge = relay.edge_at(&pod)?;
             let answer = smtp::recipient(edge, sender, recipient)?;

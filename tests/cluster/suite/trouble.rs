@@ -8,21 +8,21 @@ use anyhow::{Result, bail, ensure};
 use harness::process::size;
 
 use crate::operator;
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 /// A leader that goes is followed by another within an election or two.
-const ELECTIONS: Duration = Duration::from_secs(20);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// An evicted node hands over what it leads, which may take its grace period of a minute, and starts again.
-const COMES_BACK: Duration = Duration::from_secs(120);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// Steps that last long enough to be met in the middle: a node joins, another hands its groups over. The others are over within a
 /// second on a fast machine; there the operator is killed when it can be, and at each of their writes by the fail points in `scale`.
-const KILLS: usize = 2;
+const MIN_KILLS: usize = 2;
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn of_two_queue_nodes_that_are_evicted_at_once_the_second_stays() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "evicted")?;
         let pods = relay.pods("queuepool")?;
@@ -36,15 +36,17 @@ fn of_two_queue_nodes_that_are_evicted_at_once_the_second_stays() {
             refusal.contains("disruption budget"),
             "the second was not refused: {refusal}"
         );
-        comes_back(&relay, &pods[0], &first)?;
-        relay.scaled("queuepool", 3)?;
+        wait_for_restart(&relay, &pods[0], &first)?;
+        relay.wait_for_replicas("queuepool", 3)?;
         ensure!(relay.pods("queuepool")? == pods, "not the same nodes");
         // Now the second may go.
         let second = uid(&relay, &pods[1])?;
-        relay.until("the second is evicted", SOON, || evict(&relay, &pods[1]))?;
-        comes_back(&relay, &pods[1], &second)?;
-        relay.scaled("queuepool", 3)?;
-        traffic.end(ELECTIONS)
+        relay.until("the second is evicted", SHORT_TIMEOUT, || {
+            evict(&relay, &pods[1])
+        })?;
+        wait_for_restart(&relay, &pods[1], &second)?;
+        relay.wait_for_replicas("queuepool", 3)?;
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }
 
@@ -53,8 +55,8 @@ fn uid(relay: &Relay<'_>, pod: &str) -> Result<String> {
 }
 
 /// Waits until another pod of the name is ready: until then the pool's status may still be the one of before.
-fn comes_back(relay: &Relay<'_>, pod: &str, before: &str) -> Result<()> {
-    relay.until(&format!("{pod} is back"), COMES_BACK, || {
+fn wait_for_restart(relay: &Relay<'_>, pod: &str, before: &str) -> Result<()> {
+    relay.until(&format!("{pod} is back"), RESTART_TIMEOUT, || {
         let ready = "{.status.conditions[?(@.type=='Ready')].status}";
         let ready = relay.field(&format!("pod/{pod}"), ready)?;
         ensure!(uid(relay, pod)? != before, "it has not gone yet");
@@ -71,14 +73,13 @@ fn evict(relay: &Relay<'_>, pod: &str) -> Result<()> {
     );
     relay
         .cluster
-        .feed(&["create", "--raw", &path, "-f", "-"], &eviction)
+        .kubectl_with_stdin(&["create", "--raw", &path, "-f", "-"], &eviction)
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_queue_node_that_lost_its_volume_is_replaced_under_a_new_id_though_the_operator_is_killed_at_its_steps()
- {
-    crate::explained("mail", |cluster| {
+fn node_with_lost_volume_is_replaced_despite_operator_kills() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "volume")?;
         let pods = relay.pods("queuepool")?;
@@ -88,26 +89,26 @@ fn a_queue_node_that_lost_its_volume_is_replaced_under_a_new_id_though_the_opera
         relay.kubectl(&["delete", "pod", &lost, "--force", "--grace-period=0"])?;
         let (mut seen, mut killed_in) = (BTreeSet::new(), BTreeSet::new());
         while !(replaced(&relay, &lost)? && relay.pods("queuepool")?.len() == 3) {
-            if start.elapsed() > COMES_UP {
+            if start.elapsed() > STARTUP_TIMEOUT {
                 bail!("not replaced; steps seen: {seen:?}");
             }
-            let step = under_way(&relay)?;
+            let step = current_operation(&relay)?;
             let new = !step.is_empty() && !killed_in.contains(&step);
             // What was written in between was another step.
-            if new && operator::kill_leader(&relay)? && under_way(&relay)? == step {
+            if new && operator::kill_leader(&relay)? && current_operation(&relay)? == step {
                 eprintln!("the operator was killed at {:?}: {step}", start.elapsed());
                 killed_in.insert(step.clone());
             }
             seen.insert(step);
             std::thread::sleep(Duration::from_millis(100));
         }
-        relay.scaled("queuepool", 3)?;
+        relay.wait_for_replicas("queuepool", 3)?;
         eprintln!("replaced after {:?}; steps seen: {seen:?}", start.elapsed());
         ensure!(
-            killed_in.len() >= KILLS,
+            killed_in.len() >= MIN_KILLS,
             "the operator was killed in these steps only: {killed_in:?}"
         );
-        traffic.end(ELECTIONS)
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }
 
@@ -119,7 +120,7 @@ fn replaced(relay: &Relay<'_>, pod: &str) -> Result<bool> {
 }
 
 /// What the operator is at; empty: nothing.
-fn under_way(relay: &Relay<'_>) -> Result<String> {
+fn current_operation(relay: &Relay<'_>) -> Result<String> {
     let step = "{.status.operation.type} {.status.operation.nodeID} {.status.operation.step}";
     let step = relay.field("queuepool/postroad", step)?;
     Ok(step.trim().to_owned())
@@ -127,8 +128,8 @@ fn under_way(relay: &Relay<'_>) -> Result<String> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn while_the_api_server_is_away_mail_goes_on_and_afterwards_what_is_declared_becomes_so() {
-    crate::explained("mail", |cluster| {
+fn mail_flows_during_api_server_outage_and_pools_converge() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "headless")?;
         let away = Duration::from_secs(size(30, 120));
@@ -138,16 +139,16 @@ fn while_the_api_server_is_away_mail_goes_on_and_afterwards_what_is_declared_bec
         ensure!(cluster.script("apiserver").arg("stop").status()?.success());
         let start = Instant::now();
         while start.elapsed() < away {
-            traffic.passes(20)?;
+            traffic.wait_for_acks(20)?;
         }
         ensure!(cluster.script("apiserver").arg("start").status()?.success());
         let back = Instant::now();
-        relay.scaled("edgepool", 3)?;
-        relay.scaled("queuepool", 4)?;
+        relay.wait_for_replicas("edgepool", 3)?;
+        relay.wait_for_replicas("queuepool", 4)?;
         eprintln!(
             "as declared {:?} after the API server came back",
             back.elapsed()
         );
-        traffic.end(ELECTIONS)
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }

@@ -5,64 +5,66 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::readme::block_of;
-use crate::relay::{COMES_UP, Relay, SOON};
+use crate::readme::shell_block;
+use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp;
 use crate::traffic::Traffic;
 
 /// Nothing is done to the relay while it accepts mail.
-const NO_BREAK: Duration = Duration::from_secs(10);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
 /// What must be the same afterwards: kinds, volume claims, the CA, the sealing key and the keys that sign.
-const STAYS: [&str; 3] = [
+const RETAINED_KINDS: [&str; 3] = [
     "customresourcedefinitions",
     "persistentvolumeclaims",
     "secrets",
 ];
 
 /// A domain whose mail is signed.
-const SIGNS: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: signs, namespace: mail}\nspec: {domain: signs.test, outbound: {}}\n";
+const SIGNED_DOMAIN: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: signs, namespace: mail}\nspec: {domain: signs.test, outbound: {}}\n";
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn what_was_kept_when_the_charts_went_is_found_when_they_come_again_with_the_mail_in_it() {
-    crate::explained("mail", |cluster| {
+fn reinstall_adopts_retained_objects_and_queued_mail() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let mut traffic = Traffic::start(&relay, "stays")?;
-        relay.cluster.apply(SIGNS)?;
-        relay.until("its mail has keys", SOON, || {
-            let keys = kept(&relay)?.matches("postroad.dev/dkim").count();
+        relay.cluster.apply(SIGNED_DOMAIN)?;
+        relay.until("its mail has keys", SHORT_TIMEOUT, || {
+            let keys = retained_objects(&relay)?
+                .matches("postroad.dev/dkim")
+                .count();
             ensure!(keys >= 2, "{keys} keys");
             Ok(())
         })?;
         // Mail that nobody takes away stays in the queue.
         relay.scale("deliverypool", 0)?;
-        relay.scaled("deliverypool", 0)?;
-        traffic.passes(40)?;
+        relay.wait_for_replicas("deliverypool", 0)?;
+        traffic.wait_for_acks(40)?;
         // The relay that comes again has another address: a client that went on would wait at the old one for ever.
         traffic.stop();
-        let before = kept(&relay)?;
+        let before = retained_objects(&relay)?;
         let start = Instant::now();
-        cluster.shell(&block_of("docs/uninstall.md", "\n## In short\n", 0)?)?;
+        cluster.shell(&shell_block("docs/uninstall.md", "\n## In short\n", 0)?)?;
         // Waits until the pods are gone.
         relay.uninstall()?;
         eprintln!("uninstalled after {:?}", start.elapsed());
-        let stayed = kept(&relay)?;
+        let stayed = retained_objects(&relay)?;
         ensure!(before == stayed, "before:\n{before}\nafter:\n{stayed}");
         let domain = relay.field("relaydomain/stays", "{.spec.domain}")?;
         ensure!(domain == "stays.test", "what a user declared is gone");
 
         relay.install()?;
-        relay.until("the queue has what it had", SOON, || {
-            let now = kept(&relay)?;
+        relay.until("the queue has what it had", SHORT_TIMEOUT, || {
+            let now = retained_objects(&relay)?;
             ensure!(before == now, "before:\n{before}\nnow:\n{now}");
             Ok(())
         })?;
-        traffic.arrived(NO_BREAK)
+        traffic.verify_delivery(MAX_ACCEPT_GAP)
     });
 }
 
 /// A queue of one node, whose volume goes with it, and nobody at its edge.
-pub const BRIEF: &str = "
+pub const EPHEMERAL_QUEUE: &str = "
 apiVersion: v1
 kind: Namespace
 metadata: {name: brief}
@@ -84,21 +86,21 @@ spec:
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_queue_whose_volume_goes_with_it_goes_when_it_is_empty_though_its_cluster_went_first() {
+fn empty_queue_is_deleted_even_after_its_cluster() {
     crate::in_namespace("brief", |cluster| {
         // For its operator.
         Relay::ready(cluster)?;
-        cluster.apply(BRIEF)?;
+        cluster.apply(EPHEMERAL_QUEUE)?;
         let ours = |arguments: &[&str]| {
             let all = [["--namespace", "brief"].as_slice(), arguments].concat();
             cluster.kubectl(&all)
         };
         let ready = ["wait", "--for=condition=Ready", "queuepool/brief"];
-        cluster.until("the queue is ready", COMES_UP, || ours(&ready))?;
+        cluster.until("the queue is ready", STARTUP_TIMEOUT, || ours(&ready))?;
         ours(&["delete", "relaycluster", "brief"])?;
         ours(&["delete", "queuepool", "brief", "--wait=false"])?;
         let left = ["get", "queuepools,pods,pvc", "-o", "name"];
-        cluster.until("nothing of it is left", COMES_UP, || {
+        cluster.until("nothing of it is left", STARTUP_TIMEOUT, || {
             let left = ours(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
@@ -107,7 +109,7 @@ fn a_queue_whose_volume_goes_with_it_goes_when_it_is_empty_though_its_cluster_we
 }
 
 /// An edge in front of it, and a domain whose mail nobody delivers.
-pub const FILLS: &str = "
+pub const EDGE_AND_DOMAIN: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: EdgePool
 metadata: {name: brief, namespace: brief}
@@ -127,11 +129,11 @@ spec:
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_queue_whose_volume_goes_with_it_stays_while_mail_is_in_it_unless_a_person_gives_that_up() {
+fn non_empty_queue_is_deleted_only_when_forced() {
     crate::in_namespace("brief", |cluster| {
         Relay::ready(cluster)?;
-        cluster.apply(BRIEF)?;
-        cluster.apply(FILLS)?;
+        cluster.apply(EPHEMERAL_QUEUE)?;
+        cluster.apply(EDGE_AND_DOMAIN)?;
         let ours = |arguments: &[&str]| {
             let all = [["--namespace", "brief"].as_slice(), arguments].concat();
             cluster.kubectl(&all)
@@ -145,7 +147,7 @@ fn a_queue_whose_volume_goes_with_it_stays_while_mail_is_in_it_unless_a_person_g
             "-o",
             ip,
         ];
-        cluster.until("a message is in the queue", COMES_UP, || {
+        cluster.until("a message is in the queue", STARTUP_TIMEOUT, || {
             let edge = SocketAddr::new(ours(&pod)?.parse()?, 2525);
             let message = "Subject: left\r\n\r\nOne line.";
             let answer = smtp::send(edge, "a@origin.test", "b@brief.test", message)?;
@@ -154,14 +156,14 @@ fn a_queue_whose_volume_goes_with_it_stays_while_mail_is_in_it_unless_a_person_g
         })?;
 
         ours(&["delete", "queuepool", "brief", "--wait=false"])?;
-        let says = |why: &str| {
-            cluster.until(why, COMES_UP, || {
+        let wait_for_message = |expected: &str| {
+            cluster.until(expected, STARTUP_TIMEOUT, || {
                 let pool = ours(&["get", "queuepool", "brief", "-o", "yaml"])?;
-                ensure!(pool.contains(why), "{pool}");
+                ensure!(pool.contains(expected), "{pool}");
                 Ok(())
             })
         };
-        says("no delivery node sends them")?;
+        wait_for_message("no delivery node sends them")?;
         // One that has ended may be listed for a moment.
         let running = "--field-selector=status.phase=Running";
         let edges = [
@@ -184,7 +186,7 @@ fn a_queue_whose_volume_goes_with_it_stays_while_mail_is_in_it_unless_a_person_g
             "postroad.dev/force-forget=true",
         ])?;
         let left = ["get", "queuepools,pods,pvc", "-o", "name"];
-        cluster.until("nothing of it is left", COMES_UP, || {
+        cluster.until("nothing of it is left", STARTUP_TIMEOUT, || {
             let left = ours(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
@@ -193,10 +195,10 @@ fn a_queue_whose_volume_goes_with_it_stays_while_mail_is_in_it_unless_a_person_g
 }
 
 /// Names and uids of what outlives a release; leaves of nodes go and come with them.
-fn kept(relay: &Relay<'_>) -> Result<String> {
+fn retained_objects(relay: &Relay<'_>) -> Result<String> {
     let columns = "custom-columns=NAME:.metadata.name,UID:.metadata.uid,TYPE:.type";
     let mut all = String::new();
-    for kind in STAYS {
+    for kind in RETAINED_KINDS {
         let found = relay.kubectl(&["get", kind, "--no-headers", "-o", columns])?;
         let lines = found.lines().filter(|line| match kind {
             "customresourcedefinitions" => line.contains("postroad.dev"),

@@ -12,41 +12,41 @@ use harness::child::run;
 use harness::kubernetes::IMAGE;
 use serde_json::json;
 
-use crate::relay::{Relay, SOON};
+use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::traffic::Traffic;
 
 /// Each queue node hands its leaderships over before it goes.
-const ELECTIONS: Duration = Duration::from_secs(20);
+const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// A changed certificate is in use so long after its file changed, and a moment for looking.
-const CERTIFICATE: Duration = Duration::from_secs(6);
+const CERTIFICATE_RELOAD_TIMEOUT: Duration = Duration::from_secs(6);
 /// Another name of the same image: to Kubernetes it is another image.
-const NEXT: &str = "ghcr.io/postroad/postroad:next";
+const NEXT_IMAGE: &str = "ghcr.io/postroad/postroad:next";
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn another_image_reaches_all_nodes_under_load_and_no_mail_is_lost() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
-        cluster.tag_image(NEXT)?;
+        cluster.tag_image(NEXT_IMAGE)?;
         let traffic = Traffic::start(&relay, "upgrade")?;
-        for image in [NEXT, IMAGE] {
+        for image in [NEXT_IMAGE, IMAGE] {
             let start = Instant::now();
-            relay.change("relaycluster", &json!({"image": image}))?;
-            relay.runs(image)?;
+            relay.patch_spec("relaycluster", &json!({"image": image}))?;
+            relay.wait_for_image(image)?;
             for (pool, nodes) in [("queuepool", 3), ("edgepool", 2), ("deliverypool", 2)] {
-                relay.scaled(pool, nodes)?;
+                relay.wait_for_replicas(pool, nodes)?;
             }
             eprintln!("{image} is everywhere after {:?}", start.elapsed());
-            came_in_order(&relay)?;
+            check_rollout_order(&relay)?;
         }
-        traffic.end(ELECTIONS)
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_to_do() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let each = "jsonpath={range .items[*]}{.spec.containers[0].imagePullPolicy} \
                     {.spec.affinity.nodeAffinity..matchExpressions}{'\\n'}{end}";
@@ -61,22 +61,22 @@ fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_
         );
 
         let absent = "ghcr.io/postroad/postroad:absent";
-        relay.change("relaycluster", &json!({"image": absent}))?;
-        relay.until("the cluster is stalled", 2 * SOON, || {
+        relay.patch_spec("relaycluster", &json!({"image": absent}))?;
+        relay.until("the cluster is stalled", 2 * SHORT_TIMEOUT, || {
             let path = "{.status.conditions[?(@.type=='Stalled')]}";
             let stalled = relay.field("relaycluster/postroad", path)?;
             let texts = [r#""True""#, "ImageNotLoaded", absent, "cluster.image"];
             ensure!(texts.iter().all(|text| stalled.contains(text)), "{stalled}");
             Ok(())
         })?;
-        relay.change("relaycluster", &json!({"image": IMAGE}))?;
-        relay.runs(IMAGE)?;
-        relay.settled()
+        relay.patch_spec("relaycluster", &json!({"image": IMAGE}))?;
+        relay.wait_for_image(IMAGE)?;
+        relay.wait_until_ready()
     });
 }
 
 /// The queue's pods were made first, then those that deliver, then the edges.
-pub fn came_in_order(relay: &Relay<'_>) -> Result<()> {
+pub fn check_rollout_order(relay: &Relay<'_>) -> Result<()> {
     let mut before = Vec::new();
     for component in ["queue", "delivery", "edge"] {
         let label = format!("app.kubernetes.io/component={component}");
@@ -96,41 +96,58 @@ pub fn came_in_order(relay: &Relay<'_>) -> Result<()> {
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
-fn a_public_certificate_that_is_replaced_is_shown_within_seconds_and_open_sessions_go_on() {
-    crate::explained("mail", |cluster| {
+fn replaced_certificate_is_served_without_dropping_sessions() {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let files = tempfile::tempdir()?;
         let traffic = Traffic::start(&relay, "certificate")?;
         put_certificate(&relay, files.path())?;
         let smtp = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "tls": {"secretNames": ["public"]}});
-        relay.change("edgepool", &json!({"listeners": [smtp]}))?;
-        relay.scaled("edgepool", 2)?;
+        relay.patch_spec("edgepool", &json!({"listeners": [smtp]}))?;
+        relay.wait_for_replicas("edgepool", 2)?;
 
         let mut edges = Vec::new();
         for pod in relay.pods("edgepool")? {
             let edge = relay.edge_at(&pod)?;
-            relay.until("the edge shows its certificate", SOON, || shown(edge))?;
-            edges.push((Secure::open(edge)?, edge, mounted(&relay, &pod)?));
+            relay.until("the edge shows its certificate", SHORT_TIMEOUT, || {
+                served_certificate(edge)
+            })?;
+            edges.push((
+                TlsSession::open(edge)?,
+                edge,
+                mounted_certificate_path(&relay, &pod)?,
+            ));
         }
         let new = put_certificate(&relay, files.path())?;
         for (session, edge, file) in &mut edges {
-            relay.until("the kubelet writes the certificate", 2 * SOON, || {
-                ensure!(fs::read_to_string(&*file)? == new, "still the old one");
-                Ok(())
-            })?;
+            relay.until(
+                "the kubelet writes the certificate",
+                2 * SHORT_TIMEOUT,
+                || {
+                    ensure!(fs::read_to_string(&*file)? == new, "still the old one");
+                    Ok(())
+                },
+            )?;
             let written = Instant::now();
-            relay.until("the edge shows the new one", CERTIFICATE, || {
-                ensure!(shown(*edge)?.trim() == new.trim(), "still the old one");
-                Ok(())
-            })?;
+            relay.until(
+                "the edge shows the new one",
+                CERTIFICATE_RELOAD_TIMEOUT,
+                || {
+                    ensure!(
+                        served_certificate(*edge)?.trim() == new.trim(),
+                        "still the old one"
+                    );
+                    Ok(())
+                },
+            )?;
             eprintln!("{edge}: shown {:?} after it was written", written.elapsed());
-            let answer = session.say("NOOP")?;
+            let answer = session.command("NOOP")?;
             ensure!(answer.starts_with("250"), "an open session: {answer}");
         }
         let smtp = json!({"name": "smtp", "protocol": "SMTP", "port": 25});
-        relay.change("edgepool", &json!({"listeners": [smtp]}))?;
-        relay.scaled("edgepool", 2)?;
-        traffic.end(ELECTIONS)
+        relay.patch_spec("edgepool", &json!({"listeners": [smtp]}))?;
+        relay.wait_for_replicas("edgepool", 2)?;
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }
 
@@ -167,7 +184,7 @@ fn put_certificate(relay: &Relay<'_>, dir: &Path) -> Result<String> {
 }
 
 /// Where the kubelet keeps a pod's copy of the certificate.
-fn mounted(relay: &Relay<'_>, pod: &str) -> Result<PathBuf> {
+fn mounted_certificate_path(relay: &Relay<'_>, pod: &str) -> Result<PathBuf> {
     let uid = relay.field(&format!("pod/{pod}"), "{.metadata.uid}")?;
     let pods = relay.cluster.dir.join("kubelet/pods");
     let volumes = pods.join(uid).join("volumes/kubernetes.io~secret");
@@ -188,22 +205,22 @@ fn starttls(edge: SocketAddr) -> Command {
 }
 
 /// The certificate that a handshake shows.
-fn shown(edge: SocketAddr) -> Result<String> {
-    let said = run(starttls(edge).stdin(Stdio::null()))?;
-    let begin = said.find("-----BEGIN CERTIFICATE-----");
-    let end = said.find("-----END CERTIFICATE-----");
+fn served_certificate(edge: SocketAddr) -> Result<String> {
+    let output = run(starttls(edge).stdin(Stdio::null()))?;
+    let begin = output.find("-----BEGIN CERTIFICATE-----");
+    let end = output.find("-----END CERTIFICATE-----");
     let (begin, end) = begin.zip(end).context("no certificate was shown")?;
-    Ok(format!("{}-----END CERTIFICATE-----", &said[begin..end]))
+    Ok(format!("{}-----END CERTIFICATE-----", &output[begin..end]))
 }
 
 /// A session under TLS that stays open.
-struct Secure {
+struct TlsSession {
     openssl: Child,
     read: BufReader<std::process::ChildStdout>,
 }
 
-impl Secure {
-    fn open(edge: SocketAddr) -> Result<Secure> {
+impl TlsSession {
+    fn open(edge: SocketAddr) -> Result<TlsSession> {
         let mut openssl = starttls(edge)
             .arg("-quiet")
             .stdin(Stdio::piped())
@@ -211,16 +228,16 @@ impl Secure {
             .stderr(Stdio::null())
             .spawn()?;
         let read = openssl.stdout.take().context("it is piped")?;
-        let mut session = Secure {
+        let mut session = TlsSession {
             openssl,
             read: BufReader::new(read),
         };
-        let answer = session.say("NOOP")?;
+        let answer = session.command("NOOP")?;
         ensure!(answer.starts_with("250"), "{answer}");
         Ok(session)
     }
 
-    fn say(&mut self, line: &str) -> Result<String> {
+    fn command(&mut self, line: &str) -> Result<String> {
         let input = self.openssl.stdin.as_mut().context("it is piped")?;
         input.write_all(format!("{line}\r\n").as_bytes())?;
         // What openssl read for itself before may stand before the answer.
@@ -234,7 +251,7 @@ impl Secure {
     }
 }
 
-impl Drop for Secure {
+impl Drop for TlsSession {
     fn drop(&mut self) {
         // It may have ended by itself.
         let _ = self.openssl.kill();

@@ -7,8 +7,8 @@ use anyhow::{Result, ensure};
 use harness::kubernetes::Kubernetes;
 use serde_json::json;
 
-use crate::readme::block_of;
-use crate::relay::{Relay, SOON};
+use crate::readme::shell_block;
+use crate::relay::{Relay, SHORT_TIMEOUT};
 
 const NAMESPACE: &str = "volumes";
 const POOL: &str = "queuepool/postroad";
@@ -40,7 +40,7 @@ fn resize(cluster: &Kubernetes, size: &str, reason: &str) -> Result<()> {
 }
 
 fn wait_for(cluster: &Kubernetes, reason: &str) -> Result<()> {
-    cluster.until(reason, SOON, || {
+    cluster.until(reason, SHORT_TIMEOUT, || {
         let path = "{.status.conditions[?(@.type=='Ready')].reason}";
         let found = cluster.field(NAMESPACE, POOL, path)?;
         ensure!(found == reason, "{found}");
@@ -71,7 +71,7 @@ fn helm_waits_for_the_pods_and_the_advice_for_a_fixed_volume_works() {
         resize(cluster, "3Ti", "VolumeCannotGrow")?;
         resize(cluster, "2Gi", "AsDeclared")?;
         resize(cluster, "3Gi", "VolumeCannotGrow")?;
-        let advice = block_of("docs/scale.md", "\n## Volumes\n", 0)?
+        let advice = shell_block("docs/scale.md", "\n## Volumes\n", 0)?
             .replace("--namespace mail", &format!("--namespace {NAMESPACE}"))
             .replace("--replicas=4", "--replicas=2")
             .replace("--replicas=3", "--replicas=1");

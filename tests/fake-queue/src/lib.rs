@@ -18,14 +18,14 @@ use proto::v1::{
     SettleRequest, Topology, WatchTopologyRequest, WriteRecordsRequest, WriteRecordsResponse,
     append_request,
 };
-use proto::{NodeTls, Right, incoming, require, tls};
+use proto::{NodeTls, Permission, incoming, require, tls};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// What a stream gives.
-pub type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// What becomes of one request.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ pub enum Reaction<T> {
     /// There is no answer, ever.
     Nothing,
     /// The stream ends with an error, this request unanswered.
-    Break,
+    AbortStream,
 }
 
 /// What a node does. A test writes what it needs; the rest refuses.
@@ -45,19 +45,19 @@ pub trait Script: Send + Sync + 'static {
         &self,
         _: append_request::What,
     ) -> impl Future<Output = Reaction<AppendAnswer>> + Send {
-        std::future::ready(Reaction::Break)
+        std::future::ready(Reaction::AbortStream)
     }
 
     /// One result of a delivery node, in order.
     fn settle(&self, _: SettleRequest) -> Reaction<SettleAnswer> {
-        Reaction::Break
+        Reaction::AbortStream
     }
 
     /// A whole Lease stream.
     fn lease(
         &self,
         _: Streaming<LeaseFrame>,
-    ) -> impl Future<Output = Result<Out<LeaseEvents>, Status>> + Send {
+    ) -> impl Future<Output = Result<ResponseStream<LeaseEvents>, Status>> + Send {
         std::future::ready(Err(Status::unimplemented("this test leases nothing")))
     }
 
@@ -114,7 +114,7 @@ pub async fn listen() -> (TcpListener, String) {
 }
 
 /// One node that leads all shards.
-pub fn alone(address: &str, shards: u32) -> Topology {
+pub fn single_node_topology(address: &str, shards: u32) -> Topology {
     let leader = |group| GroupLeader {
         group,
         term: 1,
@@ -172,22 +172,22 @@ struct Service<S> {
 }
 
 /// The test ends the stream.
-fn broken() -> Status {
+fn aborted_status() -> Status {
     Status::aborted("the test breaks the stream")
 }
 
 #[tonic::async_trait]
 impl<S: Script> Queue for Service<S> {
-    type AppendStream = Out<AppendAnswers>;
-    type LeaseStream = Out<LeaseEvents>;
-    type SettleStream = Out<SettleAnswers>;
-    type WatchTopologyStream = Out<Topology>;
+    type AppendStream = ResponseStream<AppendAnswers>;
+    type LeaseStream = ResponseStream<LeaseEvents>;
+    type SettleStream = ResponseStream<SettleAnswers>;
+    type WatchTopologyStream = ResponseStream<Topology>;
 
     async fn append(
         &self,
         request: Request<Streaming<AppendFrame>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        require(&request, Right::Append)?;
+        require(&request, Permission::Append)?;
         let (out, answers) = mpsc::channel(64);
         let (script, mut frames) = (self.script.clone(), request.into_inner());
         tokio::spawn(async move {
@@ -198,7 +198,7 @@ impl<S: Script> Queue for Service<S> {
                         let Some(what) = request.what else { return };
                         let answer = match script.append(what).await {
                             Reaction::Nothing => return,
-                            Reaction::Break => Err(broken()),
+                            Reaction::AbortStream => Err(aborted_status()),
                             Reaction::Answer(answer) => Ok(AppendAnswers {
                                 answers: vec![AppendAnswer {
                                     request: request.request,
@@ -218,7 +218,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<Streaming<LeaseFrame>>,
     ) -> Result<Response<Self::LeaseStream>, Status> {
-        require(&request, Right::Lease)?;
+        require(&request, Permission::Lease)?;
         let events = self.script.lease(request.into_inner()).await?;
         Ok(Response::new(events))
     }
@@ -227,7 +227,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<Streaming<SettleFrame>>,
     ) -> Result<Response<Self::SettleStream>, Status> {
-        require(&request, Right::Settle)?;
+        require(&request, Permission::Settle)?;
         let script = self.script.clone();
         let frames = request.into_inner();
         let answers = futures::StreamExt::map(frames, move |frame| {
@@ -236,7 +236,7 @@ impl<S: Script> Queue for Service<S> {
                 let number = request.request;
                 match script.settle(request) {
                     Reaction::Nothing => {}
-                    Reaction::Break => return Err(broken()),
+                    Reaction::AbortStream => return Err(aborted_status()),
                     Reaction::Answer(answer) => answers.push(SettleAnswer {
                         request: number,
                         ..answer
@@ -252,7 +252,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<FetchRequest>,
     ) -> Result<Response<FetchResponse>, Status> {
-        require(&request, Right::Fetch)?;
+        require(&request, Permission::Fetch)?;
         self.script.fetch(request.into_inner()).map(Response::new)
     }
 
@@ -260,7 +260,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<ReserveRecipientsRequest>,
     ) -> Result<Response<ReserveRecipientsResponse>, Status> {
-        require(&request, Right::Lease)?;
+        require(&request, Permission::Lease)?;
         self.script.reserve(request.into_inner()).map(Response::new)
     }
 
@@ -268,7 +268,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
-        require(&request, Right::WatchTopology)?;
+        require(&request, Permission::WatchTopology)?;
         let mut topology = self.topology.clone();
         topology.mark_changed();
         let topology = futures::stream::unfold(topology, |mut topology| async {

@@ -8,22 +8,22 @@ use proto::v1::{
     GetRecordsRequest, GetRecordsResponse, ListRecordsRequest, ListRecordsResponse,
     WatchRecordsRequest, WatchRecordsResponse, WriteRecordsRequest, WriteRecordsResponse,
 };
-use proto::{Right, require};
+use proto::{Permission, require};
 use tonic::{Request, Response, Status};
 
-use crate::{Out, Script};
+use crate::{ResponseStream, Script};
 
 pub(crate) struct Service<S>(pub(crate) Arc<S>);
 
 #[tonic::async_trait]
 impl<S: Script> Records for Service<S> {
-    type WatchStream = Out<WatchRecordsResponse>;
+    type WatchStream = ResponseStream<WatchRecordsResponse>;
 
     async fn write(
         &self,
         request: Request<WriteRecordsRequest>,
     ) -> Result<Response<WriteRecordsResponse>, Status> {
-        require(&request, Right::Records)?;
+        require(&request, Permission::Records)?;
         self.0
             .write_records(request.into_inner())
             .map(Response::new)
@@ -33,7 +33,7 @@ impl<S: Script> Records for Service<S> {
         &self,
         request: Request<GetRecordsRequest>,
     ) -> Result<Response<GetRecordsResponse>, Status> {
-        require(&request, Right::Records)?;
+        require(&request, Permission::Records)?;
         self.0.get_records(request.into_inner()).map(Response::new)
     }
 
@@ -48,7 +48,7 @@ impl<S: Script> Records for Service<S> {
         &self,
         request: Request<WatchRecordsRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        require(&request, Right::Records)?;
+        require(&request, Permission::Records)?;
         let frame = |synced| WatchRecordsResponse {
             synced,
             ..Default::default()

@@ -5,7 +5,7 @@ use crate::smtp::Message;
 /// More than `bench` has sessions.
 pub const MESSAGES_MAX: usize = 1024;
 /// Octets of a length.
-const LENGTH: usize = size_of::<u64>();
+const LENGTH_BYTES: usize = size_of::<u64>();
 
 /// One buffer, used again for each batch.
 #[derive(Default)]
@@ -16,7 +16,10 @@ pub struct Batch {
 
 impl Batch {
     pub fn fill(&mut self, messages: &[Message]) {
-        let rest: usize = messages.iter().map(|m| LENGTH + m.content.len()).sum();
+        let rest: usize = messages
+            .iter()
+            .map(|m| LENGTH_BYTES + m.content.len())
+            .sum();
         self.buffer.clear();
         self.buffer.extend((rest as u64).to_le_bytes());
         for Message { content, .. } in messages {
@@ -28,21 +31,21 @@ impl Batch {
 
     /// Where the first octets of a batch are read to.
     pub fn head(&mut self) -> &mut [u8] {
-        &mut self.grown_to(LENGTH)[..]
+        &mut self.grown_to(LENGTH_BYTES)[..]
     }
 
     /// Where the others are read to, after [`Batch::head`].
     pub fn rest(&mut self) -> &mut [u8] {
         let rest = length(&self.buffer).map_or(0, |(length, _)| length);
-        &mut self.grown_to(LENGTH + rest)[LENGTH..]
+        &mut self.grown_to(LENGTH_BYTES + rest)[LENGTH_BYTES..]
     }
 
-    pub fn octets(&self) -> &[u8] {
+    pub fn as_bytes(&self) -> &[u8] {
         &self.buffer[..self.end]
     }
 
     pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = &self.octets()[LENGTH..];
+        let mut rest = &self.as_bytes()[LENGTH_BYTES..];
         std::iter::from_fn(move || {
             let (length, after) = length(rest)?;
             rest = &after[length..];
@@ -57,7 +60,7 @@ impl Batch {
     }
 }
 
-fn length(octets: &[u8]) -> Option<(usize, &[u8])> {
-    let (length, rest) = octets.split_first_chunk::<LENGTH>()?;
+fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     Some((u64::from_le_bytes(*length) as usize, rest))
 }

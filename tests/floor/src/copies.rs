@@ -31,11 +31,11 @@ impl Log {
     }
 
     pub fn sync(&mut self, batch: &Batch) -> io::Result<()> {
-        let length = (batch.octets().len() as u64).next_multiple_of(PAGE);
+        let length = (batch.as_bytes().len() as u64).next_multiple_of(PAGE);
         if self.at + length > LOG_BYTES {
             self.at = 0;
         }
-        self.file.write_all_at(batch.octets(), self.at)?;
+        self.file.write_all_at(batch.as_bytes(), self.at)?;
         self.at += length;
         self.file.sync_data()
     }
@@ -46,17 +46,17 @@ pub fn lead(listen: &str, file: &str, followers: [&str; 2], delivery: &str) -> i
     let (mut log, mut batch) = (Log::create(file)?, Batch::default());
     let (mut first, mut second) = (connect(followers[0])?, connect(followers[1])?);
     let (mut delivery, mut edge) = (connect(delivery)?, accept(listen)?);
-    let mut second_owes = false;
+    let mut second_ack_pending = false;
     loop {
         read(&mut edge, &mut batch)?;
-        first.write_all(batch.octets())?;
-        second.write_all(batch.octets())?;
+        first.write_all(batch.as_bytes())?;
+        second.write_all(batch.as_bytes())?;
         log.sync(&batch)?;
         first.read_exact(&mut [0])?;
         edge.write_all(&[1])?;
-        delivery.write_all(batch.octets())?;
+        delivery.write_all(batch.as_bytes())?;
         // It may be one batch behind.
-        if std::mem::replace(&mut second_owes, true) {
+        if std::mem::replace(&mut second_ack_pending, true) {
             second.read_exact(&mut [0])?;
         }
     }

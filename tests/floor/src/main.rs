@@ -77,7 +77,7 @@ async fn edge(listen: &str, leader: &str) -> io::Result<()> {
         let (mut messages, mut batch) = (Vec::new(), Batch::default());
         while accepted.recv_many(&mut messages, batch::MESSAGES_MAX).await > 0 {
             batch.fill(&messages);
-            leader.write_all(batch.octets()).await?;
+            leader.write_all(batch.as_bytes()).await?;
             leader.read_exact(&mut [0]).await?;
             for message in messages.drain(..) {
                 let _ = message.durable.send(());

@@ -89,8 +89,8 @@ impl Pool {
             Some(server) => server,
             None => self.connect().await?,
         };
-        ask(&mut server, ENVELOPE, 3).await?;
-        ask(&mut server, content, 1).await?;
+        send_and_wait(&mut server, ENVELOPE, 3).await?;
+        send_and_wait(&mut server, content, 1).await?;
         idle().push(server);
         Ok(())
     }
@@ -98,16 +98,16 @@ impl Pool {
     async fn connect(&self) -> io::Result<TcpStream> {
         let mut server = TcpStream::connect(&self.address).await?;
         server.set_nodelay(true)?;
-        ask(&mut server, b"", 1).await?;
-        ask(&mut server, b"HELO floor\r\n", 1).await?;
+        send_and_wait(&mut server, b"", 1).await?;
+        send_and_wait(&mut server, b"HELO floor\r\n", 1).await?;
         Ok(server)
     }
 }
 
 /// Sends text and waits for this many replies of one line each.
-async fn ask(server: &mut TcpStream, text: &[u8], replies: usize) -> io::Result<()> {
+async fn send_and_wait(server: &mut TcpStream, text: &[u8], replies: usize) -> io::Result<()> {
     server.write_all(text).await?;
-    let complete = |it: &[u8]| it.iter().filter(|octet| **octet == b'\n').count() >= replies;
+    let complete = |it: &[u8]| it.iter().filter(|byte| **byte == b'\n').count() >= replies;
     read_until(server, &mut Vec::with_capacity(256), complete).await
 }
 

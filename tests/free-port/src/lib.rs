@@ -10,7 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// and a program that was killed finds it free again. `postroad up` draws the ports of its queue above these.
 const PORTS: Range<u16> = 12_000..20_000;
 /// Draws before it is an error that there is none.
-const DRAWS: usize = 200;
+const MAX_ATTEMPTS: usize = 200;
 
 /// A port of 127.0.0.1 that is free, and that no other running test was given.
 pub fn free_port() -> Result<u16> {
@@ -24,7 +24,7 @@ pub fn free_port_on(addresses: &[IpAddr]) -> Result<u16> {
             TcpListener::bind((*address, port)).is_ok() && UdpSocket::bind((*address, port)).is_ok()
         })
     };
-    (0..DRAWS)
+    (0..MAX_ATTEMPTS)
         .map(|_| rand::random_range(PORTS))
         .find(|port| reserve(*port) && free(*port))
         .ok_or_else(|| {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_given_once_and_outgoing_connections_do_not_take_them() {
+    fn ports_are_unique_and_below_ephemeral_range() {
         let ports: Vec<u16> = (0..100).map(|_| free_port().unwrap()).collect();
         let different: BTreeSet<u16> = ports.iter().copied().collect();
         assert_eq!(different.len(), ports.len());

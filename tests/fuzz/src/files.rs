@@ -14,11 +14,11 @@ pub fn keys(input: &[u8]) -> bool {
     let certificates = keys::certificates(input).unwrap_or_default();
     assert!(certificates.iter().map(|one| one.der.len()).sum::<usize>() <= bytes_max);
     if let Some(first) = certificates.first() {
-        let chain = keys::in_order(&first.public_key, certificates.clone());
+        let chain = keys::order_chain(&first.public_key, certificates.clone());
         assert_eq!(chain.map(|chain| chain.len()), Some(certificates.len()));
     }
     let _ = keys::sealing_key(input);
     let text = String::from_utf8_lossy(input);
-    assert!(keys::hide(&text).len() <= 4 * text.len());
+    assert!(keys::redact_keys(&text).len() <= 4 * text.len());
     key.is_ok() || !certificates.is_empty()
 }

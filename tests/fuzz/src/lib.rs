@@ -43,7 +43,7 @@ pub const TARGETS: [(&str, Check); 13] = [
 ];
 
 /// Takes the first byte of an input as eight switches for the configuration.
-fn switches(input: &[u8]) -> ([bool; 8], &[u8]) {
+fn split_flags(input: &[u8]) -> ([bool; 8], &[u8]) {
     let (first, rest) = input.split_first().unwrap_or((&0, &[]));
     (std::array::from_fn(|bit| (first >> bit) & 1 == 1), rest)
 }

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use mail::author::{AUTHORS_MAX, Authors};
 use mail::header::HeaderScanner;
 use mail::limits::{FIELD_BYTES_MAX, MAILBOX_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
-use mail::submission::{Missing, SubmittedHeader};
+use mail::submission::{DefaultFields, SubmittedHeader};
 use mail::{AddressDetail, Mailbox};
-use mime::{Rewriter, Survey, Takes};
+use mime::{Analyzer, NextHopSupport, Rewriter};
 
 use crate::report_parser::{self, Report};
-use crate::{packet_bytes, switches};
+use crate::{packet_bytes, split_flags};
 
 /// An address is short, has no control character, and parses again as it is printed.
 pub fn address(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     for detail in [AddressDetail::Domain, AddressDetail::None] {
-        assert!(detail.of_reply(&text, &text).len() <= 2 * text.len());
+        assert!(detail.redact_reply(&text, &text).len() <= 2 * text.len());
     }
     let escaped = mail::escape::line(&text);
     assert!(escaped.len() <= 6 * text.len() && !escaped.contains(mail::escape::is_unsafe));
@@ -54,14 +54,14 @@ pub fn header(input: &[u8]) -> bool {
         // The last line may start just below the limit, and U+FFFD has three bytes.
         assert!(value.len() <= 4 * FIELD_BYTES_MAX);
     }
-    assert!(mail::author::of_header(input).len() <= input.len());
+    assert!(mail::author::from_addresses(input).len() <= input.len());
     assert!(mail::author::domains(input).len() <= input.len());
-    if let Ok(authors) = Authors::of_header(input) {
+    if let Ok(authors) = Authors::from_header(input) {
         assert!((1..=AUTHORS_MAX).contains(&authors.all().count()));
     }
-    verify::carries_id(input, "mx.example");
+    verify::claims_authserv_id(input, "mx.example");
 
-    let mut submitted = SubmittedHeader::new(Missing {
+    let mut submitted = SubmittedHeader::new(DefaultFields {
         from: Some("ann@shop.example".into()),
         date: "Thu, 17 Dec 2026 10:00:00 +0000".into(),
         message_id: "<1@shop.example>".into(),
@@ -73,16 +73,16 @@ pub fn header(input: &[u8]) -> bool {
 
 /// A conversion stays within its bound, and does not depend on the pieces that the message comes in.
 pub fn mime(input: &[u8]) -> bool {
-    let ([eight_bit, utf8_header, ..], message) = switches(input);
+    let ([eight_bit, utf8_header, ..], message) = split_flags(input);
     let convert = |piece_bytes: usize| {
-        let mut survey = Survey::for_next_hop(Takes {
+        let mut survey = Analyzer::for_next_hop(NextHopSupport {
             eight_bit,
             utf8_header,
         });
         message
             .chunks(piece_bytes)
             .for_each(|piece| survey.push(piece));
-        let plan = Some(survey.finish()).filter(mime::Plan::is_needed)?;
+        let plan = Some(survey.finish()).filter(mime::ConversionPlan::is_needed)?;
         let mut rewriter = Rewriter::new(Arc::new(plan));
         let pieces = message.chunks(piece_bytes);
         let mut converted: Vec<u8> = pieces.flat_map(|piece| rewriter.push(piece)).collect();
@@ -107,7 +107,7 @@ pub fn mime(input: &[u8]) -> bool {
 pub fn report(input: &[u8]) -> bool {
     const ADDRESSES_MAX: usize = 500;
     const TEXT_BYTES_MAX: usize = 512;
-    assert!(report_parser::mentioned(input).len() <= ADDRESSES_MAX);
+    assert!(report_parser::mentioned_addresses(input).len() <= ADDRESSES_MAX);
     let details = match Report::parse(input) {
         Report::Bounce(bounce) => {
             assert!(bounce.failures.len() <= ADDRESSES_MAX);

@@ -12,7 +12,7 @@ use smtp::limits::{REPLY_LINE_BYTES_MAX, REPLY_LINES_MAX};
 use smtp::{client, server};
 
 use crate::peers::{VERIFIER, has_only_crlf};
-use crate::{packet_bytes, switches};
+use crate::{packet_bytes, split_flags};
 
 /// Either whole lines, as a peer that waits for answers sends them, or arbitrary packets.
 fn packets(input: &[u8], by_line: bool) -> impl Iterator<Item = Bytes> {
@@ -28,14 +28,14 @@ fn packets(input: &[u8], by_line: bool) -> impl Iterator<Item = Bytes> {
 pub fn smtp_server(input: &[u8]) -> bool {
     use server::{Answer, Output, Question};
     const MESSAGE_BYTES_MAX: u64 = 4096;
-    let ([by_line, is_trusted, refuses, ..], input) = switches(input);
+    let ([by_line, is_trusted, refuses, ..], input) = split_flags(input);
     let mut config = server::Config::new(Host::Domain(Domain::localhost()));
     config.message_bytes_max = MESSAGE_BYTES_MAX;
     config.header_bytes_max = 1024;
     config.recipients_max = 3;
     config.starttls = server::StartTls::Offered;
     config.auth.mechanisms = Mechanism::ALL.into();
-    config.auth.in_clear = true;
+    config.auth.allow_plaintext = true;
     let now = Instant::now();
     let mut session = server::Session::new(Arc::new(config), now);
     if is_trusted {
@@ -90,7 +90,7 @@ pub fn smtp_client(input: &[u8]) -> bool {
     // U+FFFD has three bytes.
     const TEXT_BYTES_MAX: usize = 3 * REPLY_LINES_MAX * REPLY_LINE_BYTES_MAX;
     const CONTENT: &[u8] = b"Subject: x\r\n\r\n.\r\n";
-    let ([by_line, lmtp, chunking, starttls, logs_in, ..], input) = switches(input);
+    let ([by_line, lmtp, chunking, starttls, logs_in, ..], input) = split_flags(input);
     let mut config = client::Config::new(Host::Domain(Domain::localhost()));
     (config.lmtp, config.chunking, config.nonce) = (lmtp, chunking, "abc".into());
     if starttls {
@@ -127,7 +127,7 @@ pub fn smtp_client(input: &[u8]) -> bool {
                 let bytes = Bytes::from_static(CONTENT);
                 session.answer(Answer::Body { bytes, last: true }, now);
             }
-            Output::Ask(Question::PastDot) => session.answer(Answer::Proceed, now),
+            Output::Ask(Question::ConfirmFinalDot) => session.answer(Answer::Proceed, now),
             Output::StartTls => session.answer(Answer::Secured, now),
             Output::Done(outcome) => {
                 done += 1;
@@ -140,7 +140,7 @@ pub fn smtp_client(input: &[u8]) -> bool {
             Output::Broken(failure) => assert!(failure.text.len() <= TEXT_BYTES_MAX),
             Output::Wait(_) => match packets.next() {
                 Some(packet) => session.feed(packet, now),
-                None => session.lost("the input ended", now),
+                None => session.connection_lost("the input ended", now),
             },
             Output::Close => break,
         }

@@ -14,7 +14,7 @@ mod reference;
 mod rbac;
 
 /// One file that this program owns: where it stands in the tree, and what has to be in it.
-struct Generated {
+struct GeneratedFile {
     path: PathBuf,
     text: String,
 }
@@ -58,7 +58,7 @@ fn main() -> Result<()> {
 }
 
 /// The messages and services of `proto/postroad/v1/*.proto` as Rust.
-fn wire_types(root: &Path) -> Result<Vec<Generated>> {
+fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
     let include = root.join("proto");
     let folder = include.join("postroad/v1");
     let mut sources = Vec::new();
@@ -85,7 +85,7 @@ fn wire_types(root: &Path) -> Result<Vec<Generated>> {
     for entry in fs::read_dir(out.path())? {
         let entry = entry?;
         let text = fs::read_to_string(entry.path())?;
-        files.push(Generated {
+        files.push(GeneratedFile {
             path: Path::new("proto/src/gen").join(entry.file_name()),
             text,
         });
@@ -95,9 +95,9 @@ fn wire_types(root: &Path) -> Result<Vec<Generated>> {
 }
 
 /// The custom resources as the API server is told of them, and what the operator may do there.
-fn definitions() -> Result<Vec<Generated>> {
+fn definitions() -> Result<Vec<GeneratedFile>> {
     let folder = Path::new("charts/postroad");
-    let mut files = vec![Generated {
+    let mut files = vec![GeneratedFile {
         path: folder.join("cluster-role.yaml"),
         text: rbac::rules(),
     }];
@@ -109,7 +109,7 @@ fn definitions() -> Result<Vec<Generated>> {
             "{}: {{{{ in a text",
             crd.spec.names.kind
         );
-        files.push(Generated {
+        files.push(GeneratedFile {
             path: folder.join(format!("definitions/{}.yaml", crd.spec.names.plural)),
             text: yaml,
         });

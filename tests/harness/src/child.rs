@@ -11,9 +11,9 @@ use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A process that is asked to end has this long before it is killed.
-const GRACE: Duration = Duration::from_secs(15);
+const GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// Between two looks at whether a process has ended.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A process of ours. Dropped, it is asked to end, and killed if it does not.
 #[derive(Debug)]
@@ -53,27 +53,27 @@ impl Process {
     ///
     /// # Errors
     /// The system's.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
+    pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
     /// Waits until it ends by itself.
     ///
     /// # Errors
-    /// When it does not within `limit`, or `go_on` says no.
-    pub fn wait(&mut self, limit: Duration, go_on: impl Fn() -> bool) -> Result<ExitStatus> {
+    /// When it does not within `limit`, or `keep_waiting` says no.
+    pub fn wait(&mut self, limit: Duration, keep_waiting: impl Fn() -> bool) -> Result<ExitStatus> {
         let until = Instant::now() + limit;
         loop {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(status);
             }
-            if !go_on() {
+            if !keep_waiting() {
                 bail!("interrupted while {} ran", self.name);
             }
             if Instant::now() >= until {
                 bail!("{} did not end within {} s", self.name, limit.as_secs());
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -94,7 +94,7 @@ impl Process {
             return Ok(status);
         }
         self.signal(Signal::TERM);
-        match self.wait(GRACE, || true) {
+        match self.wait(GRACE_PERIOD, || true) {
             Ok(status) => Ok(status),
             Err(error) => {
                 self.child.kill()?;

@@ -11,7 +11,7 @@ pub fn folder() -> PathBuf {
 }
 
 /// Where the clients of a language are with their libraries, which are fetched the first time. `None`: somebody leaves them out.
-pub fn fetched(language: &str) -> Result<Option<PathBuf>> {
+pub fn fetch(language: &str) -> Result<Option<PathBuf>> {
     let skipped = std::env::var("POSTROAD_SKIP_CLIENTS").unwrap_or_default();
     if skipped.split_whitespace().any(|one| one == language) {
         eprintln!(

@@ -12,11 +12,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 /// Nothing settled for this long: something is wrong. A disk that takes no write for ten seconds, and the election after it, are not.
-const SILENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// No event for this long: whoever led leads no more, or an answer is lost.
-const AGAIN_AFTER: Duration = Duration::from_secs(2);
+const REOPEN_AFTER: Duration = Duration::from_secs(2);
 /// Leaders are there after this.
-const READY: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// More than any test appends.
 const CREDIT: v1::Credit = v1::Credit {
@@ -26,7 +26,7 @@ const CREDIT: v1::Credit = v1::Credit {
 };
 
 /// A request of a Lease stream.
-pub fn say(what: lease_request::What) -> v1::LeaseRequest {
+pub fn wrap_lease_request(what: lease_request::What) -> v1::LeaseRequest {
     v1::LeaseRequest { what: Some(what) }
 }
 
@@ -42,7 +42,7 @@ pub fn delivered() -> v1::RecipientResult {
 
 /// What it took to deliver everything.
 #[derive(Debug)]
-pub struct Delivered {
+pub struct DeliveryStats {
     /// Items that were given out, each time counted.
     pub handouts: usize,
     /// How often lease sessions were opened on all shards: more than once when leaders changed, or a node began again.
@@ -54,7 +54,11 @@ pub struct Delivered {
 ///
 /// # Errors
 /// Nothing came for 30 s, or a body is not as long as its message says.
-pub async fn deliver_all(client: &QueueClient, shards: u32, expected: usize) -> Result<Delivered> {
+pub async fn deliver_all(
+    client: &QueueClient,
+    shards: u32,
+    expected: usize,
+) -> Result<DeliveryStats> {
     let (done, mut all) = mpsc::unbounded_channel();
     let mut leases = Leases::new(client, shards, done);
     leases.open().await;
@@ -65,7 +69,7 @@ pub async fn deliver_all(client: &QueueClient, shards: u32, expected: usize) -> 
     while settled.len() < expected {
         let (count, opened) = (settled.len(), leases.openings);
         ensure!(
-            since.elapsed() < SILENCE,
+            since.elapsed() < STALL_TIMEOUT,
             "{count} of {expected} items are delivered, after {handouts} handouts and {opened} times opened lease sessions"
         );
         tokio::select! {
@@ -74,21 +78,21 @@ pub async fn deliver_all(client: &QueueClient, shards: u32, expected: usize) -> 
                 since = Instant::now();
             }
             Some(event) = all.recv() => {
-                if let Some(request) = answer(event)? {
+                if let Some(request) = settle_request_for(event)? {
                     handouts += 1;
                     settles.spawn(settle(client.clone(), request));
                 }
             }
-            () = tokio::time::sleep(AGAIN_AFTER) => leases.open().await,
+            () = tokio::time::sleep(REOPEN_AFTER) => leases.open().await,
         }
     }
     let openings = leases.openings;
     leases.streams.shutdown().await;
-    Ok(Delivered { handouts, openings })
+    Ok(DeliveryStats { handouts, openings })
 }
 
 /// The settle that an event asks for.
-fn answer(event: LeaseEvent) -> Result<Option<v1::SettleRequest>> {
+fn settle_request_for(event: LeaseEvent) -> Result<Option<v1::SettleRequest>> {
     let Some(lease_event::What::Handout(handout)) = event.what else {
         return Ok(None);
     };
@@ -144,7 +148,7 @@ impl<'a> Leases<'a> {
     async fn open(&mut self) {
         self.openings += 1;
         self.streams.shutdown().await;
-        let Ok(view) = self.client.ready(READY).await else {
+        let Ok(view) = self.client.ready(READY_TIMEOUT).await else {
             return;
         };
         for (address, groups) in view.leaders() {
@@ -167,9 +171,11 @@ impl<'a> Leases<'a> {
                 sequence: self.openings as u64,
                 ..Default::default()
             };
-            to.send(say(lease_request::What::Open(open))).await?;
+            to.send(wrap_lease_request(lease_request::What::Open(open)))
+                .await?;
         }
-        to.send(say(lease_request::What::Credit(CREDIT))).await?;
+        to.send(wrap_lease_request(lease_request::What::Credit(CREDIT)))
+            .await?;
         let done = self.done.clone();
         self.streams.spawn(async move {
             let _keep = to;

@@ -17,7 +17,7 @@ use crate::netns;
 use crate::postfix::{self, Postfix, Setup};
 
 /// Where the world's mail server is (`tests/cluster/lib.sh`); `mx.test` in the cluster's DNS.
-pub const WORLD: &str = "172.30.0.9";
+pub const EXTERNAL_MX_ADDRESS: &str = "172.30.0.9";
 /// This machine as the cluster's pods reach it; `host.test` in the cluster's DNS.
 pub const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 255, 1));
 /// The same over IPv6; `host6.test` in the cluster's DNS.
@@ -25,14 +25,14 @@ pub const HOST_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd30, 0x255, 0, 0, 0, 0, 
 /// The image that `tests/cluster/run` builds: what the charts ask for.
 pub const IMAGE: &str = concat!("ghcr.io/postroad/postroad:", env!("CARGO_PKG_VERSION"));
 /// Its network namespace.
-const WORLD_NAMESPACE: &str = "postroad-world";
+const EXTERNAL_NETNS: &str = "postroad-world";
 /// The user that owns the mailboxes.
 const NOBODY: u32 = 65534;
 /// Bounds of the pause between two checks of a wait. Most checks start kubectl, which takes CPU from what is waited for.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Lines of conditions, and of events, that explain a failure: a test may have a thousand domains.
-const EXPLAINED_LINES: usize = 80;
+const DIAGNOSTIC_LINES_MAX: usize = 80;
 /// Prints each object with its generation, and below it its conditions.
 const CONDITIONS: &str = "go-template={{range .items}}{{.kind}}/{{.metadata.name}}, generation {{.metadata.generation}}\n\
     {{with .status}}{{range .conditions}}  {{.type}}={{.status}} ({{.observedGeneration}}) {{.reason}}: {{.message}}\n{{end}}{{end}}{{end}}";
@@ -154,14 +154,14 @@ impl Kubernetes {
     /// # Errors
     /// What the API server says.
     pub fn apply(&self, documents: &str) -> Result<()> {
-        self.feed(&["apply", "-f", "-"], documents)
+        self.kubectl_with_stdin(&["apply", "-f", "-"], documents)
     }
 
     /// `kubectl` with these arguments reads these documents.
     ///
     /// # Errors
     /// What the API server says.
-    pub fn feed(&self, arguments: &[&str], documents: &str) -> Result<()> {
+    pub fn kubectl_with_stdin(&self, arguments: &[&str], documents: &str) -> Result<()> {
         let mut apply = self
             .command(arguments)
             .stdin(Stdio::piped())
@@ -172,8 +172,8 @@ impl Kubernetes {
         input.write_all(documents.as_bytes())?;
         drop(input);
         let output = apply.wait_with_output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{said}\nin:\n{documents}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{stderr}\nin:\n{documents}");
         Ok(())
     }
 
@@ -190,11 +190,16 @@ impl Kubernetes {
     ///
     /// # Errors
     /// When it is not within `limit`; the text has the last reason.
-    pub fn until<T>(&self, what: &str, limit: Duration, so: impl Fn() -> Result<T>) -> Result<T> {
+    pub fn until<T>(
+        &self,
+        what: &str,
+        limit: Duration,
+        check: impl Fn() -> Result<T>,
+    ) -> Result<T> {
         let end = Instant::now() + limit;
         loop {
             let begun = Instant::now();
-            match so() {
+            match check() {
                 Ok(value) => return Ok(value),
                 Err(error) if Instant::now() > end => {
                     return Err(error.context(format!("{what}: not so within {limit:?}")));
@@ -205,7 +210,7 @@ impl Kubernetes {
     }
 
     /// What a failure in a namespace is explained by: pods, conditions, events, the last lines of each log.
-    pub fn explain(&self, namespace: &str) -> String {
+    pub fn diagnostics(&self, namespace: &str) -> String {
         let ask = |arguments: &[&str]| {
             let mut all = vec!["-n", namespace];
             all.extend(arguments);
@@ -213,14 +218,14 @@ impl Kubernetes {
         };
         let kinds = "relayclusters,queuepools,deliverypools,edgepools,relaydomains";
         let conditions = ask(&["get", kinds, "-o", CONDITIONS]);
-        let conditions: Vec<&str> = conditions.lines().take(EXPLAINED_LINES).collect();
+        let conditions: Vec<&str> = conditions.lines().take(DIAGNOSTIC_LINES_MAX).collect();
         let events = ask(&["get", "events", "--sort-by=.lastTimestamp"]);
         let events: Vec<&str> = events.lines().collect();
         let mut text = format!(
             "== namespace {namespace}\n{}\n{}\n{}\n",
             ask(&["get", "pods,pvc,pdb", "-o", "wide"]),
             conditions.join("\n"),
-            events[events.len().saturating_sub(EXPLAINED_LINES)..].join("\n"),
+            events[events.len().saturating_sub(DIAGNOSTIC_LINES_MAX)..].join("\n"),
         );
         for pod in ask(&["get", "pods", "-o", "name"]).lines() {
             let log = ask(&["logs", "--tail=40", pod]);
@@ -242,18 +247,18 @@ pub fn checkout() -> PathBuf {
 }
 
 /// A Postfix outside the cluster that takes all mail for `example.com` and `world.test`. Dropped, it is gone.
-pub struct World {
+pub struct ExternalMailServer {
     // The process ends before its files go.
     _postfix: Postfix,
     dir: tempfile::TempDir,
 }
 
-impl World {
+impl ExternalMailServer {
     /// Starts it and waits until it greets. Needs root.
     ///
     /// # Errors
     /// Also when Postfix is not installed, or no cluster is up.
-    pub fn start() -> Result<World> {
+    pub fn start() -> Result<ExternalMailServer> {
         postfix::installed()?;
         let dir = tempfile::Builder::new()
             .prefix("postroad-world-")
@@ -261,9 +266,9 @@ impl World {
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
         let setup = mailboxes(dir.path())?;
         let postfix = Postfix::start(dir.path(), &setup, |program| {
-            netns::command_in(WORLD_NAMESPACE, program)
+            netns::command_in(EXTERNAL_NETNS, program)
         })?;
-        Ok(World {
+        Ok(ExternalMailServer {
             _postfix: postfix,
             dir,
         })
@@ -271,7 +276,7 @@ impl World {
 
     /// A command of a machine in the world.
     pub fn command(&self, program: &str) -> Command {
-        netns::command_in(WORLD_NAMESPACE, program)
+        netns::command_in(EXTERNAL_NETNS, program)
     }
 
     /// The messages in a user's mailbox, as soon as there are so many; the newest is the last.
@@ -317,7 +322,7 @@ fn mailboxes(dir: &Path) -> Result<Setup> {
         USERS.map(|user| format!("{user}@example.com {user}/\n{user}@world.test {user}/\n"));
     fs::write(&users, lines.concat())?;
     let nobody = format!("static:{NOBODY}");
-    let mut setup = Setup::new(&format!("{WORLD}:25"))
+    let mut setup = Setup::new(&format!("{EXTERNAL_MX_ADDRESS}:25"))
         .set("myhostname", "mx.test")
         .set("virtual_mailbox_domains", "example.com, world.test")
         .set("virtual_mailbox_base", &mail.display().to_string())

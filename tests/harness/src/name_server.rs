@@ -5,16 +5,16 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::OnceLock;
 
 /// Octets of a message's header.
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 /// Octets of a question at most; only its beginning is read.
-pub(crate) const PACKET: usize = 512;
+pub(crate) const PACKET_BYTES_MAX: usize = 512;
 /// Seconds for which an answer holds: a usual value for MX records, and short enough for long tests to ask again.
 const TTL_SECONDS: u32 = 300;
 const SOA: u16 = 6;
 /// A pointer to the name in the question, which owns every record here.
-const ASKED_NAME: [u8; 2] = [0xc0, 12];
+const QUERY_NAME_POINTER: [u8; 2] = [0xc0, 12];
 /// An authoritative response, with recursion desired and available.
-const RESPONSE: u16 = 0x8580;
+const RESPONSE_FLAGS: u16 = 0x8580;
 const SERVFAIL: u16 = 2;
 pub(crate) const NXDOMAIN: u16 = 3;
 
@@ -34,7 +34,7 @@ fn start(code: u16) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port on loopback");
     let address = socket.local_addr().expect("it is bound");
     std::thread::spawn(move || {
-        let mut packet = [0; PACKET];
+        let mut packet = [0; PACKET_BYTES_MAX];
         loop {
             if let Ok((length, from)) = socket.recv_from(&mut packet)
                 && let Some(answer) = reply(&packet[..length], |_, _| (code, Vec::new()))
@@ -47,19 +47,19 @@ fn start(code: u16) -> SocketAddr {
     address
 }
 
-pub(crate) fn encoded(name: &str) -> Vec<u8> {
-    let mut octets = Vec::new();
+pub(crate) fn encode_name(name: &str) -> Vec<u8> {
+    let mut bytes = Vec::new();
     for label in name.split('.') {
-        octets.push(label.len() as u8);
-        octets.extend_from_slice(label.as_bytes());
+        bytes.push(label.len() as u8);
+        bytes.extend_from_slice(label.as_bytes());
     }
-    octets.push(0);
-    octets
+    bytes.push(0);
+    bytes
 }
 
 /// The name in lower case, the type, and where the question ends.
 fn question(packet: &[u8]) -> Option<(String, u16, usize)> {
-    let (mut labels, mut at) = (Vec::new(), HEADER);
+    let (mut labels, mut at) = (Vec::new(), HEADER_BYTES);
     loop {
         let length = usize::from(*packet.get(at)?);
         at += 1;
@@ -78,20 +78,26 @@ pub(crate) fn reply(
     packet: &[u8],
     lookup: impl Fn(&str, u16) -> (u16, Vec<Vec<u8>>),
 ) -> Option<Vec<u8>> {
-    let (name, asked, end) = question(packet)?;
-    let (code, answers) = lookup(&name, asked);
+    let (name, query_type, end) = question(packet)?;
+    let (code, answers) = lookup(&name, query_type);
     let mut out = packet.get(..2)?.to_vec();
     let authorities = u16::from(answers.is_empty());
-    for field in [RESPONSE | code, 1, answers.len() as u16, authorities, 0] {
+    for field in [
+        RESPONSE_FLAGS | code,
+        1,
+        answers.len() as u16,
+        authorities,
+        0,
+    ] {
         out.extend(field.to_be_bytes());
     }
-    out.extend_from_slice(packet.get(HEADER..end)?);
+    out.extend_from_slice(packet.get(HEADER_BYTES..end)?);
     for data in &answers {
-        push_record(&mut out, asked, data);
+        push_record(&mut out, query_type, data);
     }
     if answers.is_empty() {
         // A negative answer is cached only with a SOA: two names and five numbers, of which the last says how long.
-        let names = [encoded("ns.test"), encoded("hostmaster.test")].concat();
+        let names = [encode_name("ns.test"), encode_name("hostmaster.test")].concat();
         let data = [names, TTL_SECONDS.to_be_bytes().repeat(5)].concat();
         push_record(&mut out, SOA, &data);
     }
@@ -100,7 +106,7 @@ pub(crate) fn reply(
 
 fn push_record(out: &mut Vec<u8>, kind: u16, data: &[u8]) {
     const INTERNET_CLASS: u16 = 1;
-    out.extend(ASKED_NAME);
+    out.extend(QUERY_NAME_POINTER);
     out.extend(kind.to_be_bytes());
     out.extend(INTERNET_CLASS.to_be_bytes());
     out.extend(TTL_SECONDS.to_be_bytes());

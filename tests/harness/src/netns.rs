@@ -13,7 +13,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::child::run;
 
 /// Namespaces that this process has made: part of their names.
-static MADE: AtomicU32 = AtomicU32::new(0);
+static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
 /// A namespace with loopback up and nothing else. Dropped, it is taken away.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl Namespace {
     /// # Errors
     /// What `ip` says.
     pub fn new() -> Result<Namespace> {
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("postroad-{}-{number}", std::process::id());
         run(Command::new("ip").args(["netns", "add", &name]))
             .context("cannot make a network namespace; this needs root and the package iproute2")?;

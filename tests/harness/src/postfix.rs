@@ -103,10 +103,10 @@ impl Postfix {
         );
         let public = self.dir.join("spool/public/qmgr");
         while !(pid.exists() && public.exists()) {
-            let ended = self.master.ended()?;
+            let ended = self.master.try_wait()?;
             if ended.is_some() || Instant::now() > until {
-                let said = fs::read_to_string(self.dir.join("log/start")).unwrap_or_default();
-                bail!("postfix does not start ({ended:?}): {said}{}", self.log());
+                let output = fs::read_to_string(self.dir.join("log/start")).unwrap_or_default();
+                bail!("postfix does not start ({ended:?}): {output}{}", self.log());
             }
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -33,7 +33,7 @@ pub struct Options {
     /// See [`Config::retry`].
     pub retry: watch::Receiver<queue::retry::Policy>,
     /// See [`Config::report_settings`].
-    pub told: watch::Receiver<Option<Arc<queue_node::ReportSettings>>>,
+    pub report_settings: watch::Receiver<Option<Arc<queue_node::ReportSettings>>>,
     /// See [`Config::state_machine`].
     pub state_machine: u32,
     /// See [`Config::upgrade_after`].
@@ -51,7 +51,7 @@ impl Default for Options {
             segment_bytes: 4 << 20,
             history: queue_node::HistoryConfig::default(),
             retry: watch::channel(queue::retry::Policy::default()).1,
-            told: watch::channel(Some(told())).1,
+            report_settings: watch::channel(Some(report_settings())).1,
             state_machine: replica::wire::log::STATE_MACHINE_VERSION,
             upgrade_after: Duration::ZERO,
             machine: String::new(),
@@ -60,9 +60,9 @@ impl Default for Options {
 }
 
 /// What these nodes tell people.
-pub fn told() -> Arc<queue_node::ReportSettings> {
+pub fn report_settings() -> Arc<queue_node::ReportSettings> {
     Arc::new(queue_node::ReportSettings {
-        reports: queue_node::ReportDomains::named("queue.test"),
+        reports: queue_node::DsnSenderDomains::named("queue.test"),
         ..Default::default()
     })
 }
@@ -193,7 +193,7 @@ impl Queue {
             history: self.options.history.clone(),
             retention: queue_node::Retention::default(),
             retry: self.options.retry.clone(),
-            report_settings: self.options.told.clone(),
+            report_settings: self.options.report_settings.clone(),
             zone: String::new(),
             machine: self.options.machine.clone(),
             state_machine: self.options.state_machine,
@@ -233,7 +233,7 @@ impl Queue {
         // A call that was answered last may hold the directory for a moment longer than `run` does; a process that ends
         // gives it back at once.
         for _ in 0..100 {
-            if queue_node::identity::Lock::take(&self.data(node)).is_ok() {
+            if queue_node::identity::Lock::acquire(&self.data(node)).is_ok() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -242,7 +242,7 @@ impl Queue {
     }
 
     /// Waits until a node ends by itself.
-    pub async fn ended(&mut self, node: u64) -> Result<Result<(), queue_node::Error>> {
+    pub async fn wait_for_exit(&mut self, node: u64) -> Result<Result<(), queue_node::Error>> {
         let running = self.running.remove(&node).context("it does not run")?;
         Ok(tokio::time::timeout(Duration::from_secs(20), running.task).await??)
     }
@@ -253,8 +253,8 @@ impl Queue {
     }
 
     /// The same, with its streams to `nodes` within the process.
-    pub fn client_beside(&self, role: &str, nodes: &LocalNodes) -> Result<QueueClient> {
-        Ok(QueueClient::beside(
+    pub fn in_process_client(&self, role: &str, nodes: &LocalNodes) -> Result<QueueClient> {
+        Ok(QueueClient::with_local_nodes(
             self.client_config(role)?,
             nodes.clone(),
         ))
@@ -297,7 +297,7 @@ pub fn message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
                 ..Default::default()
             }],
             size: body.len() as u64,
-            digest: Bytes::copy_from_slice(&mail::Digest::of(body).0),
+            digest: Bytes::copy_from_slice(&mail::Digest::compute(body).0),
             header_size: header as u32,
             origin: Some(v1::Origin::default()),
             arrived_ms: wall_ms(),

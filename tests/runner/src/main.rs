@@ -19,7 +19,7 @@ use clap::Parser;
 mod schedule;
 mod test;
 
-use schedule::{CORE, Needs, Schedule};
+use schedule::{CORE, Requirements, Schedule};
 use test::{Outcome, Test, Verdict};
 
 /// Upper limit of the default for `--cores`, so that a large machine does not overload its disk.
@@ -74,13 +74,13 @@ fn main() -> Result<ExitCode> {
     let in_schedule = || format!("invalid schedule {}", cli.schedule.display());
     let schedule = Schedule::parse(&read(&cli.schedule)?).with_context(in_schedule)?;
     let tests = test::discover(&read(&cli.artifacts)?)?;
-    let needs: Vec<Needs> = tests
+    let needs: Vec<Requirements> = tests
         .iter()
         .map(|test| schedule.needs(&test.name))
         .collect();
     schedule.check_used(&needs).with_context(in_schedule)?;
 
-    let mut queue: Vec<(&Test, Needs)> = tests.iter().zip(needs).collect();
+    let mut queue: Vec<(&Test, Requirements)> = tests.iter().zip(needs).collect();
     queue.retain(|(test, _)| {
         cli.filters.is_empty() || cli.filters.iter().any(|filter| test.name.contains(filter))
     });
@@ -97,13 +97,13 @@ fn main() -> Result<ExitCode> {
 }
 
 /// Starts each test in order, as soon as its share of the CPU is free.
-fn run_all(cli: &Cli, mut queue: Vec<(&Test, Needs)>, summary: &mut Summary) -> Result<()> {
+fn run_all(cli: &Cli, mut queue: Vec<(&Test, Requirements)>, summary: &mut Summary) -> Result<()> {
     let cores = match cli.cores {
         Some(cores) => cores.get(),
         None => u32::try_from(std::thread::available_parallelism()?.get().min(CORES_MAX))?,
     };
     let capacity = cores * CORE;
-    let share = |needs: &Needs| {
+    let share = |needs: &Requirements| {
         if needs.alone {
             capacity
         } else {
@@ -134,7 +134,7 @@ fn run_all(cli: &Cli, mut queue: Vec<(&Test, Needs)>, summary: &mut Summary) -> 
 }
 
 impl Cli {
-    fn reason_to_skip(&self, test: &Test, needs: Needs) -> Option<&'static str> {
+    fn reason_to_skip(&self, test: &Test, needs: Requirements) -> Option<&'static str> {
         if test.ignored && needs.kubernetes {
             Some("needs Kubernetes; tests/cluster/run runs it")
         } else if test.ignored && needs.measurement {

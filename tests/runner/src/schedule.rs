@@ -2,12 +2,12 @@
 
 use anyhow::{Context, Result, bail};
 
-/// One core, in the unit of [`Needs::cpu`].
+/// One core, in the unit of [`Requirements::cpu`].
 pub const CORE: u32 = 100;
 
 /// What a test needs, and when it starts.
 #[derive(Clone, Copy, Debug)]
-pub struct Needs {
+pub struct Requirements {
     /// Percent of a core.
     pub cpu: u32,
     /// Nothing else may run beside it.
@@ -22,7 +22,7 @@ pub struct Needs {
 }
 
 /// The rules of the schedule, in order.
-pub struct Schedule(Vec<(String, Needs)>);
+pub struct Schedule(Vec<(String, Requirements)>);
 
 impl Schedule {
     pub fn parse(text: &str) -> Result<Schedule> {
@@ -34,9 +34,9 @@ impl Schedule {
                 .unwrap_or_default()
                 .split_whitespace();
             let Some(prefix) = words.next() else { continue };
-            let mut needs = Needs {
+            let mut needs = Requirements {
                 rank,
-                ..Needs::DEFAULT
+                ..Requirements::DEFAULT
             };
             for word in words {
                 match word {
@@ -58,13 +58,13 @@ impl Schedule {
     }
 
     /// The needs of the first rule that matches.
-    pub fn needs(&self, test: &str) -> Needs {
+    pub fn needs(&self, test: &str) -> Requirements {
         let rule = self.0.iter().find(|(prefix, _)| test.starts_with(prefix));
-        rule.map_or(Needs::DEFAULT, |(_, needs)| *needs)
+        rule.map_or(Requirements::DEFAULT, |(_, needs)| *needs)
     }
 
     /// Fails if a rule applies to none of the tests with these needs, as after a test was renamed.
-    pub fn check_used(&self, used: &[Needs]) -> Result<()> {
+    pub fn check_used(&self, used: &[Requirements]) -> Result<()> {
         for (prefix, rule) in &self.0 {
             if !used.iter().any(|needs| needs.rank == rule.rank) {
                 bail!("the rule for {prefix} applies to no test: correct or remove it");
@@ -74,8 +74,8 @@ impl Schedule {
     }
 }
 
-impl Needs {
-    const DEFAULT: Needs = Needs {
+impl Requirements {
+    const DEFAULT: Requirements = Requirements {
         cpu: CORE,
         alone: false,
         root: false,

@@ -1,7 +1,7 @@
 //! Where a group's actions take effect.
 
 use bytes::Bytes;
-use leader::Failure;
+use leader::ProposalFailure;
 use raft::eraftpb::MessageType;
 use replica::node::{
     AbortReason, Ack, Action, Committed, Input, Membership, Message, Role, SnapshotAction,
@@ -29,7 +29,8 @@ impl World {
             Action::Apply(entries) => {
                 for entry in entries {
                     let context = context_of(&self.replicas[k], &entry)?;
-                    self.model.hand_out(entry.index, entry.term, &context)?;
+                    self.model
+                        .check_committed_entry(entry.index, entry.term, &context)?;
                     self.trace
                         .fold_all(&[k as u64, entry.index, entry.term, context.len() as u64]);
                     self.replicas[k].to_apply.push_back(entry);
@@ -41,13 +42,16 @@ impl World {
                     return Err(format!("ticket {ticket} is answered twice"));
                 };
                 serving.by_index.insert(index, ticket);
-                self.durable(k, index, &context)?;
+                self.check_durable(k, index, &context)?;
                 if ack == Ack::Commit {
                     self.answer_at_commit(k, ticket);
                 }
             }
-            Action::Unknown { ticket } => self.give_up(k, ticket, Failure::Unknown),
-            Action::Refused { ticket, why } => self.give_up(k, ticket, why.into()),
+            Action::Unknown { ticket } => self.fail_proposal(k, ticket, ProposalFailure::Unknown),
+            Action::Refused {
+                ticket,
+                reason: why,
+            } => self.fail_proposal(k, ticket, why.into()),
             Action::Role { role, term, .. } => {
                 self.note(|| format!("replica {} is {role:?} in term {term}", k + 1));
                 self.trace.fold_all(&[k as u64, role as u64, term]);
@@ -56,7 +60,7 @@ impl World {
                     self.model.leader(term, peer)?;
                     let group = self.replicas[k].group.as_ref();
                     let last = group.map_or(0, |group| group.status().last);
-                    self.model.complete(peer, term, last)?;
+                    self.model.check_leader_completeness(peer, term, last)?;
                 }
                 self.change_role(k, role == Role::Leader, term);
             }
@@ -68,7 +72,7 @@ impl World {
                 self.input(k, Input::Snapshot(input))?;
             }
             Action::Snapshot(action) => self.snapshot(k, action)?,
-            Action::Truncated { first } => self.truncated(k, first)?,
+            Action::Truncated { first } => self.truncate_log(k, first)?,
             // The process ends, and Kubernetes starts it again.
             Action::Abort {
                 reason: AbortReason::DiskHung { .. },
@@ -83,7 +87,7 @@ impl World {
 
     /// An acknowledged entry is on a majority of disks at the moment of the acknowledgement: this finds in fifty
     /// steps what a check for lost messages finds in thousands.
-    fn durable(&self, k: usize, index: u64, context: &Bytes) -> Result<(), String> {
+    fn check_durable(&self, k: usize, index: u64, context: &Bytes) -> Result<(), String> {
         let holds = |peer: &&u64| {
             let replica = &self.replicas[slot_of(**peer)];
             let stored = replica.disk.get(index);
@@ -95,7 +99,7 @@ impl World {
         let Some(group) = self.replicas[k].group.as_ref() else {
             return Ok(());
         };
-        let few = |members: &Membership| {
+        let missing_quorum = |members: &Membership| {
             let mut halves = [&members.voters, &members.voters_outgoing].into_iter();
             halves.find_map(|voters| {
                 let copies = voters.iter().filter(holds).count();
@@ -104,12 +108,12 @@ impl World {
                 })
             })
         };
-        let Some(error) = few(group.members()) else {
+        let Some(error) = missing_quorum(group.members()) else {
             return Ok(());
         };
         // It may have been committed just before a change of members that the group has handed out, and nobody took yet.
         let replica = &self.replicas[k];
-        match few(replica.now.as_ref().unwrap_or(&replica.members)) {
+        match missing_quorum(replica.latest_members.as_ref().unwrap_or(&replica.members)) {
             None => Ok(()),
             Some(_) => Err(error),
         }

@@ -1,13 +1,13 @@
 //! What a delivery node does with an item. The rules are those that ship (`lease`); here are the next hops: they take it for some
 //! recipients, refuse others, want another transaction, fall silent.
 
-use lease::outcomes::{self, Admission, Halt};
-use lease::transaction::{Ended, Follows};
-use lease::{ItemId, Stop};
+use lease::outcomes::{self, Admission, FinalDotError};
+use lease::transaction::{NextStep, TransactionEnd};
+use lease::{ItemId, StopReason};
 use proto::v1;
-use queue::{LeaseSessionId, Token, Verdict};
+use queue::{LeaseSessionId, LeaseToken, Verdict};
 
-use crate::duplicates::Window;
+use crate::duplicates::DuplicateCause;
 use crate::recipients::recipient_id;
 use crate::serve::SHARD;
 use crate::world::World;
@@ -24,7 +24,7 @@ const HOSTS: u32 = 2;
 pub struct Attempt {
     /// Step of what comes next.
     next: u64,
-    at: At,
+    phase: AttemptPhase,
     /// Recipients that are still to be told of.
     open: Vec<u32>,
     /// Results that stand, of the others.
@@ -36,7 +36,7 @@ pub struct Attempt {
 }
 
 #[derive(Clone, Copy)]
-enum At {
+enum AttemptPhase {
     /// It waits for a connection.
     Waits,
     /// On the way to the final dot.
@@ -71,7 +71,7 @@ impl Attempt {
     }
 
     /// Results that stand while the attempt goes on.
-    pub fn standing(&self) -> Option<(u64, &[v1::RecipientResult])> {
+    pub fn decided_results(&self) -> Option<(u64, &[v1::RecipientResult])> {
         let (token, _) = self.grant?;
         (!self.decided.is_empty()).then_some((token, &self.decided))
     }
@@ -79,11 +79,11 @@ impl Attempt {
 
 impl World {
     /// A handout is to be worked on.
-    pub fn take_up(&mut self, d: usize, handout: &v1::Handout) {
+    pub fn start_attempt(&mut self, d: usize, handout: &v1::Handout) {
         let Some(item) = ItemId::from_wire(handout.item.as_ref()) else {
             return;
         };
-        let token = Token(handout.token);
+        let token = LeaseToken(handout.token);
         if self.model.promises.is_settled(id(item), token) {
             self.failure = Some(format!(
                 "delivery node {d} begins anew with {item:?}, which was settled under {token:?}"
@@ -91,7 +91,7 @@ impl World {
         }
         let node = &mut self.deliveries[d];
         let leaving = node.leases.is_leaving();
-        if let Admission::HandedBack(release) = outcomes::admit(node, item, leaving) {
+        if let Admission::Released(release) = outcomes::admit(node, item, leaving) {
             if let Some(release) = release {
                 self.push_settle(d, release);
             }
@@ -99,8 +99,8 @@ impl World {
         }
         let recipients = handout.recipients.iter();
         let attempt = Attempt {
-            next: self.next_moment(12),
-            at: At::Waits,
+            next: self.next_step_at(12),
+            phase: AttemptPhase::Waits,
             open: recipients.map(|recipient| recipient.recipient).collect(),
             decided: Vec::new(),
             hosts: HOSTS,
@@ -119,14 +119,14 @@ impl World {
             let Some(mut attempt) = self.deliveries[d].attempts.remove(&item) else {
                 continue;
             };
-            let next = match attempt.at {
-                At::Waits => self.begin_attempt(d, item),
-                At::Sends => self.send(d, item, &mut attempt)?,
-                At::PastDot => self.reply(d, item, &mut attempt)?,
+            let next = match attempt.phase {
+                AttemptPhase::Waits => self.begin_attempt(d, item),
+                AttemptPhase::Sends => self.send(d, item, &mut attempt)?,
+                AttemptPhase::PastDot => self.reply(d, item, &mut attempt)?,
             };
             if let Some(at) = next {
-                attempt.next = 1 + self.next_moment(20);
-                attempt.at = at;
+                attempt.next = 1 + self.next_step_at(20);
+                attempt.phase = at;
                 self.deliveries[d].attempts.insert(item, attempt);
             }
         }
@@ -134,8 +134,8 @@ impl World {
     }
 
     /// When an attempt goes on: usually within `usual` steps.
-    fn next_moment(&mut self, usual: u64) -> u64 {
-        let slow = !self.calm && self.rng.chance(self.faults.slow_host);
+    fn next_step_at(&mut self, usual: u64) -> u64 {
+        let slow = !self.faults_stopped && self.rng.chance(self.faults.slow_host);
         self.now
             + match slow {
                 true => self.rng.within(50, SLOW_HOST_MAX),
@@ -143,10 +143,10 @@ impl World {
             }
     }
 
-    fn begin_attempt(&mut self, d: usize, item: ItemId) -> Option<At> {
+    fn begin_attempt(&mut self, d: usize, item: ItemId) -> Option<AttemptPhase> {
         let now = self.delivery_now(d);
         match self.deliveries[d].leased.begin(item, now) {
-            Ok(()) => Some(At::Sends),
+            Ok(()) => Some(AttemptPhase::Sends),
             Err(stop) => {
                 self.give_up_item(d, item, stop);
                 None
@@ -160,50 +160,57 @@ impl World {
         d: usize,
         item: ItemId,
         attempt: &mut Attempt,
-    ) -> Result<Option<At>, String> {
+    ) -> Result<Option<AttemptPhase>, String> {
         let later = |number| result(number, Verdict::Deferred);
         if self.rng.one_in(LOST_CONNECTIONS) {
             let ended = match self.rng.one_in(4) {
-                true => Ended::Aborted,
-                false => Ended::Lost,
+                true => TransactionEnd::Aborted,
+                false => TransactionEnd::Lost,
             };
             let results = attempt.results(later);
-            return self.go_on(d, item, attempt, ended, results);
+            return self.after_transaction(d, item, attempt, ended, results);
         }
         let now = self.delivery_now(d);
         let if_lost = attempt.results(|number| v1::RecipientResult {
             ambiguous: true,
             ..later(number)
         });
-        let if_lost = of(item, if_lost);
+        let if_lost = with_item(item, if_lost);
         let node = &mut self.deliveries[d];
         let (token, session) = match outcomes::pass_dot(node, item, if_lost, now) {
             Ok(grant) => grant,
-            Err(Halt::Journal(error)) => return Err(error.to_string()),
-            Err(Halt::Stop(stop)) => {
+            Err(FinalDotError::Journal(error)) => return Err(error.to_string()),
+            Err(FinalDotError::Stop(stop)) => {
                 let results = attempt.results(later);
-                return self.go_on(d, item, attempt, Ended::Stopped(stop), results);
+                return self.after_transaction(
+                    d,
+                    item,
+                    attempt,
+                    TransactionEnd::Stopped(stop),
+                    results,
+                );
             }
         };
-        if node.taken_back.contains(&(item, token)) {
+        if node.revoked_grants.contains(&(item, token)) {
             return Err(format!(
                 "{item:?} is sent under {token}, and delivery node {d} heard that it is taken back"
             ));
         }
         self.note(|| format!("delivery node {d} sends {item:?} under {token} of {session}"));
-        self.renewed(item, attempt, (token, session));
+        self.update_grant(item, attempt, (token, session));
         let session = LeaseSessionId(session);
-        self.model.final_dot(id(item), session, Token(token))?;
-        Ok(Some(At::PastDot))
+        self.model
+            .check_final_dot(id(item), session, LeaseToken(token))?;
+        Ok(Some(AttemptPhase::PastDot))
     }
 
     /// The item may be held under another grant than when somebody was sent it.
-    fn renewed(&mut self, item: ItemId, attempt: &mut Attempt, grant: (u64, u64)) {
+    fn update_grant(&mut self, item: ItemId, attempt: &mut Attempt, grant: (u64, u64)) {
         let before = attempt.grant.replace(grant);
         if let Some((old, _)) = before.filter(|before| *before != grant) {
-            let (token, session) = (Token(grant.0), LeaseSessionId(grant.1));
+            let (token, session) = (LeaseToken(grant.0), LeaseSessionId(grant.1));
             let deliveries = &mut self.model.deliveries;
-            deliveries.kept(id(item), Token(old), session, token);
+            deliveries.transfer_grant(id(item), LeaseToken(old), session, token);
         }
     }
 
@@ -213,23 +220,23 @@ impl World {
         d: usize,
         item: ItemId,
         attempt: &mut Attempt,
-    ) -> Result<Option<At>, String> {
-        if !self.deliveries[d].journal.knows(item) {
+    ) -> Result<Option<AttemptPhase>, String> {
+        if !self.deliveries[d].journal.contains_item(item) {
             return Err(format!(
                 "{item:?} is past its dot, and the journal of delivery node {d} does not know it"
             ));
         }
-        let defers = !self.calm && self.rng.chance(self.faults.defer);
+        let defers = !self.faults_stopped && self.rng.chance(self.faults.defer);
         // So many are too many for one transaction.
         let at_once = match self.rng.one_in(3) {
             true => 1 + self.rng.below(2) as usize,
             false => usize::MAX,
         };
         let passed = self.rng.one_in(2);
-        let mut said = Vec::new();
+        let mut replies = Vec::new();
         for number in attempt.open.clone() {
-            let verdict = match self.rng.below(if self.calm { 1 } else { 10 }) {
-                _ if defers || said.len() >= at_once => Verdict::Deferred,
+            let verdict = match self.rng.below(if self.faults_stopped { 1 } else { 10 }) {
+                _ if defers || replies.len() >= at_once => Verdict::Deferred,
                 8 => Verdict::Deferred,
                 9 => Verdict::Failed,
                 _ => Verdict::Delivered,
@@ -238,64 +245,64 @@ impl World {
             if let Some((token, session)) = attempt.grant.filter(|_| delivered) {
                 let (recipient, grant) = (
                     recipient_id(id(item), number),
-                    (LeaseSessionId(session), Token(token)),
+                    (LeaseSessionId(session), LeaseToken(token)),
                 );
                 let deliveries = &mut self.model.deliveries;
                 deliveries.accepted(recipient, grant, None, passed)?;
             }
-            said.push(v1::RecipientResult {
+            replies.push(v1::RecipientResult {
                 dsn_passed: delivered && passed,
                 ..result(number, verdict)
             });
         }
-        let taken = said
+        let taken = replies
             .iter()
-            .any(|said| said.verdict() == v1::Verdict::Delivered);
-        let more = taken && !defers && said.len() > at_once;
+            .any(|replies| replies.verdict() == v1::Verdict::Delivered);
+        let more = taken && !defers && replies.len() > at_once;
         let first = attempt.open.clone();
         let results = attempt.results(|number| {
             let at = first.iter().position(|open| *open == number);
-            said[at.unwrap_or_default()].clone()
+            replies[at.unwrap_or_default()].clone()
         });
         let too_many: Vec<u32> = first.into_iter().skip(at_once).collect();
         attempt.keep(&results.results, |result| match more {
             true => too_many.contains(&result.recipient),
-            false => lease::transaction::may_be_taken(result),
+            false => lease::transaction::is_retryable_on_next_host(result),
         });
-        self.go_on(d, item, attempt, Ended::Answered { more }, results)
+        self.after_transaction(d, item, attempt, TransactionEnd::Answered { more }, results)
     }
 
     /// What follows a transaction, by the rules that ship.
-    fn go_on(
+    fn after_transaction(
         &mut self,
         d: usize,
         item: ItemId,
         attempt: &mut Attempt,
-        ended: Ended,
+        ended: TransactionEnd,
         results: v1::SettleRequest,
-    ) -> Result<Option<At>, String> {
-        let (now, results) = (self.delivery_now(d), of(item, results));
+    ) -> Result<Option<AttemptPhase>, String> {
+        let (now, results) = (self.delivery_now(d), with_item(item, results));
         let node = &mut self.deliveries[d];
         let request = || results.clone();
         match outcomes::after_transaction(node, item, ended, &results.results, request, now) {
-            Follows::GiveBack(stop) => {
+            NextStep::Release(stop) => {
                 self.give_up_item(d, item, stop);
                 return Ok(None);
             }
-            Follows::Reconnect => return Ok(Some(At::Waits)),
-            Follows::Transact => return Ok(Some(At::Sends)),
-            Follows::AskNextHost if attempt.hosts > 1 => {
+            NextStep::Reconnect => return Ok(Some(AttemptPhase::Waits)),
+            NextStep::NextTransaction => return Ok(Some(AttemptPhase::Sends)),
+            NextStep::TryNextHost if attempt.hosts > 1 => {
                 attempt.hosts -= 1;
-                if let Err(stop) = outcomes::ask_next_host(node, item, now) {
+                if let Err(stop) = outcomes::begin_next_host(node, item, now) {
                     self.give_up_item(d, item, stop);
                     return Ok(None);
                 }
-                return Ok(Some(At::Sends));
+                return Ok(Some(AttemptPhase::Sends));
             }
-            Follows::AskNextHost | Follows::Settle => {}
+            NextStep::TryNextHost | NextStep::Settle => {}
         }
         if let Some(request) = outcomes::finish(node, item, results) {
-            self.renewed(item, attempt, (request.token, request.session));
+            self.update_grant(item, attempt, (request.token, request.session));
             self.push_settle(d, request);
         }
         Ok(None)
@@ -305,16 +312,19 @@ impl World {
     pub fn cut_connections(&mut self, d: usize) -> Result<Vec<(ItemId, Attempt)>, String> {
         let attempts = std::mem::take(&mut self.deliveries[d].attempts);
         for (item, attempt) in &attempts {
-            let Some((token, session)) =
-                attempt.grant.filter(|_| matches!(attempt.at, At::PastDot))
+            let Some((token, session)) = attempt
+                .grant
+                .filter(|_| matches!(attempt.phase, AttemptPhase::PastDot))
             else {
                 continue;
             };
             for number in &attempt.open {
                 if self.rng.one_in(2) {
-                    let (recipient, excuse) =
-                        (recipient_id(id(*item), *number), Some(Window::DiedPastDot));
-                    let grant = (LeaseSessionId(session), Token(token));
+                    let (recipient, excuse) = (
+                        recipient_id(id(*item), *number),
+                        Some(DuplicateCause::DiedPastDot),
+                    );
+                    let grant = (LeaseSessionId(session), LeaseToken(token));
                     let deliveries = &mut self.model.deliveries;
                     deliveries.accepted(recipient, grant, excuse, false)?;
                 }
@@ -338,12 +348,14 @@ impl World {
             });
             request.item == Some(item.to_wire()) && lost.next().is_none()
         };
-        if !left.got.iter().chain(&left.past_dot).any(knows) {
-            self.model.deliveries.journal_lost(id(item), Token(token));
+        if !left.results.iter().chain(&left.past_dot).any(knows) {
+            self.model
+                .deliveries
+                .journal_lost(id(item), LeaseToken(token));
         }
     }
 
-    fn give_up_item(&mut self, d: usize, item: ItemId, stop: Stop) {
+    fn give_up_item(&mut self, d: usize, item: ItemId, stop: StopReason) {
         let release = outcomes::give_up(&mut self.deliveries[d], item, stop);
         if let Some(release) = release {
             self.push_settle(d, release);
@@ -355,7 +367,7 @@ impl World {
         self.deliveries[d].leases.leave();
         self.cut_connections(d)?;
         let last = outcomes::leave(&mut self.deliveries[d]);
-        for release in last.handed_back {
+        for release in last.releases {
             self.push_settle(d, release);
         }
         for request in last.in_doubt {
@@ -371,7 +383,7 @@ impl World {
     }
 }
 
-fn of(item: ItemId, results: v1::SettleRequest) -> v1::SettleRequest {
+fn with_item(item: ItemId, results: v1::SettleRequest) -> v1::SettleRequest {
     let item = Some(item.to_wire());
     v1::SettleRequest { item, ..results }
 }

@@ -3,7 +3,7 @@
 use queue::Effect;
 use replica::node::Committed;
 
-use crate::replica::{Place, Replica};
+use crate::replica::{LiveEntry, Replica};
 
 /// Which entries have bodies that live, and where they lie: what the state store knows of the log.
 pub fn count_bodies(
@@ -18,13 +18,13 @@ pub fn count_bodies(
                     return Err(format!("entry {} is applied and lies nowhere", entry.index));
                 };
                 let place = replica.live.entry(extent.index);
-                place.or_insert(Place { octets: 0, at }).octets += extent.length;
+                place.or_insert(LiveEntry { live_bytes: 0, at }).live_bytes += extent.length;
             }
             Effect::BodyDropped(extent) => {
                 let place = replica.live.get_mut(&extent.index);
                 let left = place.map(|place| {
-                    place.octets = place.octets.saturating_sub(extent.length);
-                    place.octets
+                    place.live_bytes = place.live_bytes.saturating_sub(extent.length);
+                    place.live_bytes
                 });
                 match left {
                     None => {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use mail::Ulid;
 use queue::{
-    Command, Effect, Item, ItemId, LogEntry, Rows, SettleItem, SettleOutcome, State, Timestamp,
-    Token, Verdict,
+    Command, Effect, Item, ItemId, ItemState, LeaseToken, LogEntry, Rows, SettleItem,
+    SettleOutcome, Timestamp, Verdict,
 };
 
 use crate::model::Model;
 use crate::recipients::recipient_id;
 
 /// The rows that an entry is about, before it.
-pub struct Before {
+pub struct PreApplyState {
     /// Cluster time of the entry, as the rows will have it.
     time: Timestamp,
     items: Vec<(ItemId, Option<Arc<Item>>)>,
@@ -27,7 +27,7 @@ pub struct Before {
 
 impl Model {
     /// Looks at the rows before an entry is applied.
-    pub(crate) fn foresee(&mut self, facts: &LogEntry) -> Result<Before, String> {
+    pub(crate) fn capture_before(&mut self, facts: &LogEntry) -> Result<PreApplyState, String> {
         if facts.time.0 > self.latest_clock {
             return Err(format!(
                 "an entry has cluster time {}, and no clock is past {}",
@@ -48,7 +48,7 @@ impl Model {
                     number,
                 }));
             }
-            Command::Window(window) => ids.extend(
+            Command::LeaseBatch(window) => ids.extend(
                 window
                     .grants
                     .iter()
@@ -66,7 +66,7 @@ impl Model {
             .into_iter()
             .map(|id| (id, self.rows.items().get(&id)))
             .collect();
-        Ok(Before {
+        Ok(PreApplyState {
             time,
             items,
             creates,
@@ -76,25 +76,25 @@ impl Model {
     }
 
     /// Holds what an entry did against the rules.
-    pub(crate) fn hold(
+    pub(crate) fn check_entry(
         &mut self,
         index: u64,
         facts: &LogEntry,
         effects: &[Effect],
-        before: &Before,
+        before: &PreApplyState,
     ) -> Result<(), String> {
         for effect in effects {
             if let Effect::Granted { item, token, .. } = effect {
-                self.hold_grant(index, *item, *token, before)?;
+                self.check_grant(index, *item, *token, before)?;
             }
         }
-        self.held_stay_held(facts, effects, before)?;
+        self.check_held_items(facts, effects, before)?;
         match &facts.command {
             // Of several settles of an item in one entry each meets what the one before it left.
             Command::Settle(items) => items
                 .iter()
                 .filter(|settle| items.iter().filter(|it| it.item == settle.item).count() == 1)
-                .try_for_each(|settle| self.hold_settle(settle, effects, before)),
+                .try_for_each(|settle| self.check_settle(settle, effects, before)),
             Command::ItemTimer(timer) if timer.expire => {
                 let ended = effects.contains(&Effect::Finished {
                     message: timer.item.message,
@@ -112,19 +112,19 @@ impl Model {
     }
 
     /// At most one valid grant an item, never before it is due, under a number that is higher than any before.
-    fn hold_grant(
+    fn check_grant(
         &mut self,
         index: u64,
         item: ItemId,
-        token: Token,
-        before: &Before,
+        token: LeaseToken,
+        before: &PreApplyState,
     ) -> Result<(), String> {
         let row = before.items.iter().find(|(id, _)| *id == item);
         match row.map(|(_, row)| row.as_ref().map(|row| row.state.clone())) {
             // By the express lane: in the entry that creates it.
             None if before.creates == Some(item.message) && !before.held.contains(&item) => {}
-            Some(Some(State::Waiting { due })) if due <= before.time => {}
-            Some(Some(State::Waiting { due })) => {
+            Some(Some(ItemState::Waiting { due })) if due <= before.time => {}
+            Some(Some(ItemState::Waiting { due })) => {
                 return Err(format!(
                     "{item:?} is granted at {}, before it is due at {}",
                     before.time.0, due.0
@@ -140,11 +140,11 @@ impl Model {
     }
 
     /// What is held waits for a person, from its beginning on if its edge wants that. Only a success that comes late ends it before.
-    fn held_stay_held(
+    fn check_held_items(
         &mut self,
         facts: &LogEntry,
         effects: &[Effect],
-        before: &Before,
+        before: &PreApplyState,
     ) -> Result<(), String> {
         let held = self.rows.held().range(None, usize::MAX);
         let held: BTreeSet<ItemId> = held.into_iter().map(|(item, _)| item).collect();
@@ -167,11 +167,11 @@ impl Model {
     }
 
     /// A result without a success counts only under the grant that holds, and changes nothing otherwise.
-    fn hold_settle(
+    fn check_settle(
         &mut self,
         settle: &SettleItem,
         effects: &[Effect],
-        before: &Before,
+        before: &PreApplyState,
     ) -> Result<(), String> {
         let row = before.items.iter().find(|(id, _)| *id == settle.item);
         let Some(row) = row.and_then(|(_, row)| row.clone()) else {
@@ -180,7 +180,7 @@ impl Model {
                 Some(_) => Err(format!("{:?} is settled and exists again", settle.item)),
             };
         };
-        let holds = matches!(row.state, State::Leased { session, token, .. }
+        let holds = matches!(row.state, ItemState::Leased { session, token, .. }
             if (session, token) == (settle.session, settle.token));
         let applied = effects.iter().any(|effect| {
             matches!(effect, Effect::Settled { item, outcome: SettleOutcome::Applied, .. }
@@ -192,7 +192,7 @@ impl Model {
         let success = delivered.clone().next().is_some();
         if holds || success {
             // A success that is known already changes nothing, nor does one of an item that is given up and not sent again.
-            let over = row.state == State::Settled;
+            let over = row.state == ItemState::Settled;
             let is_open = |recipient| {
                 let row = self.rows.recipients().get(&recipient);
                 row.is_some_and(|row| !row.is_ended())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use leader::GroupOrder;
-use leader::placement::{Hosted, PlacementController, ReplicaChange, replica_change};
+use leader::placement::{HostedReplica, PlacementController, ReplicaChange, replica_change};
 use proto::v1;
 use queue::control::log_group;
 use queue::control::{
@@ -16,7 +16,7 @@ use queue::control::{
 use replica::node::{GroupStatus, Input, Membership, Plan, Role};
 
 use crate::net::Packet;
-use crate::replica::Flushed;
+use crate::replica::FlushedState;
 use crate::rng::Rng;
 use crate::world::{TICK_STEP_MS, World};
 
@@ -29,11 +29,11 @@ const FACTOR: u32 = 3;
 /// As many as there may be.
 pub const FACTOR_MAX: u32 = 5;
 /// Steps between two looks of the control group's leader: 200 ms.
-const LOOK_STEPS: u64 = 12;
+const RECONCILE_STEPS: u64 = 12;
 /// Steps between two rounds in which it tells everybody: 500 ms.
 const ROUND_STEPS: u64 = 30;
 /// Rounds that a leader of yesterday may still repeat.
-const REMEMBERED: usize = 24;
+const RECENT_ORDERS_MAX: usize = 24;
 
 /// The peer id by its slot: the first ones of a run without churn are called 1, 2, 3.
 pub fn slot_of(peer: u64) -> usize {
@@ -57,13 +57,13 @@ pub struct Churn {
     /// Of the control group.
     pub(super) term: u64,
     /// What was said lately.
-    said: Vec<Arc<v1::SteerRequest>>,
+    recent_orders: Vec<Arc<v1::SteerRequest>>,
     /// Chance of all this, apart from that of everything else.
     pub(super) rng: Rng,
     /// Chance of another number of copies, apart from it, so that runs without one stay what they were.
-    pub(super) copies: Rng,
+    pub(super) factor_rng: Rng,
     /// Fewest copies that were asked for since nothing was left to do.
-    pub(super) fewest: u32,
+    pub(super) min_voters: u32,
     /// Moves that were placed.
     pub moves: u64,
 }
@@ -88,16 +88,16 @@ impl Churn {
             state,
             controller: PlacementController::new(now),
             term: 1,
-            said: Vec::new(),
+            recent_orders: Vec::new(),
             rng: Rng::new(seed ^ 0x6368_7572_6E00_0000),
-            copies: Rng::new(seed ^ 0x636F_7069_6573_0000),
-            fewest: FACTOR,
+            factor_rng: Rng::new(seed ^ 0x636F_7069_6573_0000),
+            min_voters: FACTOR,
             moves: 0,
         }
     }
 
     /// The peers that the group's log began with.
-    pub fn first() -> Membership {
+    pub fn initial_members() -> Membership {
         Membership {
             voters: (1..=3).map(|node| peer_id(node, 0)).collect(),
             ..Membership::default()
@@ -109,8 +109,8 @@ impl Churn {
     }
 
     /// Votes that the group may have at least.
-    pub fn fewest(&self) -> usize {
-        self.fewest as usize
+    pub fn min_voters(&self) -> usize {
+        self.min_voters as usize
     }
 
     /// How many copies there shall be.
@@ -145,41 +145,41 @@ impl World {
         let Some(mut churn) = self.churn.take() else {
             return Ok(());
         };
-        let now = self.instant_of_all();
-        if !self.calm {
+        let now = self.global_instant();
+        if !self.faults_stopped {
             self.change_nodes(&mut churn, now);
         }
-        if self.now.is_multiple_of(LOOK_STEPS) {
-            self.look(&mut churn, now);
+        if self.now.is_multiple_of(RECONCILE_STEPS) {
+            self.reconcile_placement(&mut churn, now);
         }
         if self.now.is_multiple_of(ROUND_STEPS) {
-            self.tell_all(&mut churn, now);
+            self.broadcast_orders(&mut churn, now);
         }
         self.churn = Some(churn);
         Ok(())
     }
 
-    fn instant_of_all(&self) -> Instant {
+    fn global_instant(&self) -> Instant {
         self.origin + Duration::from_millis(self.now * TICK_STEP_MS)
     }
 
-    pub(super) fn wall_of_all(&self) -> u64 {
+    pub(super) fn global_wall_ms(&self) -> u64 {
         crate::world::EPOCH_MS + self.now * TICK_STEP_MS
     }
 
     /// The leader looks, and what it decides is committed.
-    fn look(&mut self, churn: &mut Churn, now: Instant) {
-        churn.controller.look(&churn.state, now);
+    fn reconcile_placement(&mut self, churn: &mut Churn, now: Instant) {
+        churn.controller.update_settled(&churn.state, now);
         if churn.is_settled() {
-            churn.fewest = churn.factor();
+            churn.min_voters = churn.factor();
         }
-        let wall_ms = self.wall_of_all();
+        let wall_ms = self.global_wall_ms();
         let moves = churn
             .controller
             .moves(&churn.state, &|_| false, now, wall_ms);
         for (_, command) in moves {
             if self.planted.reuse_peers {
-                churn.state.placed.clear();
+                churn.state.placement_counts.clear();
             }
             let effects = churn.state.apply(&command);
             if effects.contains(&ControlEffect::Placed { group: GROUP }) {
@@ -189,7 +189,7 @@ impl World {
         }
     }
 
-    fn tell_all(&mut self, churn: &mut Churn, now: Instant) {
+    fn broadcast_orders(&mut self, churn: &mut Churn, now: Instant) {
         let Some((request, addresses)) = churn.controller.orders(&churn.state, churn.term, now)
         else {
             return;
@@ -198,15 +198,15 @@ impl World {
         for node in addresses.keys() {
             self.send_order(*node, request.clone(), 0);
             // Late, or a leader of yesterday speaks.
-            if !self.calm && churn.rng.one_in(8) && !churn.said.is_empty() {
-                let of = churn.rng.below(churn.said.len() as u64) as usize;
+            if !self.faults_stopped && churn.rng.one_in(8) && !churn.recent_orders.is_empty() {
+                let of = churn.rng.below(churn.recent_orders.len() as u64) as usize;
                 let late = churn.rng.below(60);
-                self.send_order(*node, churn.said[of].clone(), late);
+                self.send_order(*node, churn.recent_orders[of].clone(), late);
             }
         }
-        churn.said.push(request);
-        if churn.said.len() > REMEMBERED {
-            churn.said.remove(0);
+        churn.recent_orders.push(request);
+        if churn.recent_orders.len() > RECENT_ORDERS_MAX {
+            churn.recent_orders.remove(0);
         }
     }
 
@@ -217,12 +217,12 @@ impl World {
         let packet = Packet::Order { to, order };
         match late {
             0 => self.net.send(self.now, &mut self.rng, packet),
-            late => self.net.put(self.now + late, packet),
+            late => self.net.schedule(self.now + late, packet),
         }
     }
 
     /// A node hears what it is told.
-    pub fn take_order(&mut self, k: usize, order: Order) -> Result<(), String> {
+    pub fn handle_order(&mut self, k: usize, order: Order) -> Result<(), String> {
         let replica = &mut self.replicas[k];
         let request = &order.request;
         let down = replica.dead || self.now < replica.down_until;
@@ -242,7 +242,7 @@ impl World {
         }
         for wire in &request.groups {
             if wire.group == GROUP {
-                self.take_group_order(k, wire)?;
+                self.handle_group_order(k, wire)?;
             }
         }
         let report = self.steer_report(k, request);
@@ -256,14 +256,14 @@ impl World {
         Ok(())
     }
 
-    fn take_group_order(&mut self, k: usize, wire: &v1::GroupOrder) -> Result<(), String> {
+    fn handle_group_order(&mut self, k: usize, wire: &v1::GroupOrder) -> Result<(), String> {
         let order = GroupOrder {
             group: wire.group,
             placement: Placement {
                 version: wire.version,
                 voters: wire.voters.iter().copied().collect(),
                 leader: wire.leader,
-                before: BTreeSet::new(),
+                former_peers: BTreeSet::new(),
             },
             settled: wire.settled || self.planted.destroy_early,
             first: wire.first.clone(),
@@ -296,18 +296,18 @@ impl World {
         self.note(|| format!("node {} is given replica {peer}", k + 1));
         let replica = &mut self.replicas[k];
         replica.peer = peer;
-        replica.hosted = Some(Hosted {
+        replica.hosted = Some(HostedReplica {
             peer,
-            made_at: order.placement.version,
+            created_at_version: order.placement.version,
             leaving: false,
         });
-        replica.disk.host(log_group(GROUP, peer));
-        replica.flushed = Flushed {
+        replica.disk.assign_replica(log_group(GROUP, peer));
+        replica.flushed = FlushedState {
             members: Membership {
                 voters: order.first.clone(),
                 ..Membership::default()
             },
-            ..Flushed::default()
+            ..FlushedState::default()
         };
         self.start(k)
     }
@@ -324,7 +324,7 @@ impl World {
         }
         self.input(k, Input::Stop)?;
         self.pump(k)?;
-        self.replicas[k].disk.part();
+        self.replicas[k].disk.remove_replica();
         let process = self.replicas[k].process;
         let until = self.replicas[k].down_until;
         self.end_streams(k);
@@ -334,7 +334,7 @@ impl World {
         replica.process = process;
         replica.hosted = None;
         replica.gone.insert(log_group(GROUP, peer));
-        replica.flushed = Flushed::default();
+        replica.flushed = FlushedState::default();
         replica.applied = 0;
         Ok(())
     }
@@ -350,7 +350,7 @@ impl World {
             replicas.push(v1::ReplicaReport {
                 group: 0,
                 peer: peer_id(own, 0),
-                leads: self.leads_control(control) == own,
+                leads: self.control_leader(control) == own,
                 term: request.term,
                 members: Some(v1::MembersRow {
                     voters: control.voters.clone(),
@@ -371,7 +371,7 @@ impl World {
 
     /// The node that leads the control group: the one that should, or the first of the others once that one's disk is lost.
     /// An election without the simulated Raft, which the control group has none of.
-    fn leads_control(&self, control: &v1::GroupOrder) -> u64 {
+    fn control_leader(&self, control: &v1::GroupOrder) -> u64 {
         let lives = |node: &u64| !self.replicas[*node as usize - 1].dead;
         let mut nodes = control.voters.iter().map(|peer| node_of(*peer));
         match lives(&control.leader) {
@@ -381,10 +381,10 @@ impl World {
     }
 
     /// The control group's leader hears a node; one of yesterday does not count.
-    pub fn hear_report(&mut self, node: u64, term: u64, report: Box<v1::SteerReport>) {
-        let now = self.instant_of_all();
+    pub fn handle_report(&mut self, node: u64, term: u64, report: Box<v1::SteerReport>) {
+        let now = self.global_instant();
         if let Some(churn) = self.churn.as_mut().filter(|churn| churn.term == term) {
-            churn.controller.hear(node, Ok(report), now);
+            churn.controller.record_report(node, Ok(report), now);
         }
     }
 }

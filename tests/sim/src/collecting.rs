@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use replica::collect::{BodyIndex, CollectConfig, Collector, Move, Moves, Step};
-use replica::state::{SegmentLive, StoreError};
+use replica::collect::{BodyIndex, CollectConfig, Collector, Move, MoveBatch, Step};
+use replica::state::{SegmentLiveData, StoreError};
 use wal::{Location, LogReader, LogWriter, Segments};
 
-use crate::disk::Trouble;
-use crate::replica::Place;
+use crate::disk::DiskError;
+use crate::replica::LiveEntry;
 
 /// Where bodies lie by the last flush, of the only replica.
 struct Index {
@@ -50,25 +50,25 @@ impl BodyIndex for Index {
     }
 }
 
-pub struct Collecting {
+pub struct CollectorDriver {
     collector: Collector,
     index: Arc<Index>,
     segments: Segments,
     /// Moves on their way to the rows.
-    mail: VecDeque<Moves>,
+    pending_moves: VecDeque<MoveBatch>,
     /// Pins of moves that the rows have, and that are not flushed.
     pins: Vec<u64>,
     /// The last moves that the rows have.
     moved: u64,
 }
 
-impl Collecting {
+impl CollectorDriver {
     pub fn new(
         replica: u32,
         writer: &LogWriter,
         reader: LogReader,
-        live: &BTreeMap<u64, Place>,
-    ) -> Collecting {
+        live: &BTreeMap<u64, LiveEntry>,
+    ) -> CollectorDriver {
         let index = Arc::new(Index {
             replica,
             places: Mutex::default(),
@@ -81,11 +81,11 @@ impl Collecting {
             step_bytes: 2 << 10,
         };
         let collector = Collector::new(config, writer, reader, index.clone(), by_segment(live));
-        let collecting = Collecting {
+        let collecting = CollectorDriver {
             collector,
             index,
             segments: writer.segments(),
-            mail: VecDeque::new(),
+            pending_moves: VecDeque::new(),
             pins: Vec::new(),
             moved: 0,
         };
@@ -93,26 +93,28 @@ impl Collecting {
         collecting
     }
 
-    fn publish(&self, live: &BTreeMap<u64, Place>) {
+    fn publish(&self, live: &BTreeMap<u64, LiveEntry>) {
         let places = live.iter().map(|(index, place)| (*index, place.at));
         *self.index.places() = places.collect();
     }
 
     /// One step; true when it did something.
-    pub fn step(&mut self, now_ms: u64) -> Result<bool, Trouble> {
+    pub fn step(&mut self, now_ms: u64) -> Result<bool, DiskError> {
         let step = self.collector.step(now_ms);
-        match step.map_err(|error| Trouble::Failed(error.to_string()))? {
+        match step.map_err(|error| DiskError::Failed(error.to_string()))? {
             Step::Idle => return Ok(false),
             Step::Worked { .. } => {}
-            Step::Moved(moves) => self.mail.push_back(moves),
+            Step::Moved(moves) => self.pending_moves.push_back(moves),
             Step::NoRoom(moves) => {
-                self.mail.push_back(moves);
+                self.pending_moves.push_back(moves);
                 return Ok(false);
             }
             Step::Examined { moves, damages } => {
-                self.mail.extend(moves);
+                self.pending_moves.extend(moves);
                 if let Some(damage) = damages.first() {
-                    return Err(Trouble::Wrong(format!("the collector finds {damage:?}")));
+                    return Err(DiskError::InvariantViolated(format!(
+                        "the collector finds {damage:?}"
+                    )));
                 }
             }
         }
@@ -122,7 +124,7 @@ impl Collecting {
     /// What the hand that applies is to move.
     pub fn moves(&mut self) -> Vec<Move> {
         let mut all = Vec::new();
-        for moves in self.mail.drain(..) {
+        for moves in self.pending_moves.drain(..) {
             self.pins.push(moves.pin);
             self.moved = moves.number;
             all.extend(moves.moves);
@@ -131,12 +133,13 @@ impl Collecting {
     }
 
     /// The rows are written down.
-    pub fn flushed(&mut self, live: &BTreeMap<u64, Place>, now_ms: u64) {
+    pub fn flushed(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
         self.publish(live);
         for pin in self.pins.drain(..) {
             self.segments.unpin(pin);
         }
-        self.collector.durable(self.moved, by_segment(live), now_ms);
+        self.collector
+            .on_durable(self.moved, by_segment(live), now_ms);
     }
 
     /// Octets copied since the start.
@@ -145,8 +148,8 @@ impl Collecting {
     }
 }
 
-fn by_segment(live: &BTreeMap<u64, Place>) -> BTreeMap<u64, SegmentLive> {
-    let mut segments = BTreeMap::<u64, SegmentLive>::new();
+fn by_segment(live: &BTreeMap<u64, LiveEntry>) -> BTreeMap<u64, SegmentLiveData> {
+    let mut segments = BTreeMap::<u64, SegmentLiveData>::new();
     for place in live.values() {
         let of = segments.entry(place.at.segment).or_default();
         of.count += 1;

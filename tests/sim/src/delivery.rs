@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 
 use delivery::Journal;
 use lease::outcomes::{self, Stores};
-use lease::{Effect, FENCE, ItemId, KEEPALIVE_EVERY, LeasedItems, Leases};
+use lease::{Effect, FENCE_TIMEOUT, ItemId, KEEPALIVE_INTERVAL, LeasedItems, Leases};
 use proto::v1::lease_request::What as Request;
 use proto::{TopologyView, v1};
 use queue::Rows;
 
 use crate::attempts::Attempt;
 use crate::churn::{GROUP, slot_of};
-use crate::memory::Memory;
+use crate::memory::MemoryFile;
 use crate::net::{Actor, Packet};
 use crate::serve::SHARD;
-use crate::settles::Settle;
+use crate::settles::PendingSettle;
 use crate::streams::Link;
 use crate::world::{STEP_MS, World};
 
 /// Items that a node may have in hand for each queue node: so few that credit runs out.
-const ITEMS_A_QUEUE_NODE: u32 = 4;
+const ITEMS_PER_QUEUE_NODE: u32 = 4;
 /// Steps between two looks at the time, on the average.
-const TICK_PAUSE: u64 = 3;
+const TICK_INTERVAL: u64 = 3;
 /// Steps between two words of who leads, on the average.
-const TOPOLOGY_PAUSE: u64 = 15;
+const TOPOLOGY_INTERVAL: u64 = 15;
 /// One death in so many is an orderly end.
-const ORDERLY_ENDS: u64 = 3;
+const GRACEFUL_EXIT_ONE_IN: u64 = 3;
 /// Steps for which a node that leaves waits for the outcome of what it settles.
-const LAST_SETTLES: u64 = 30;
+const SHUTDOWN_STEPS: u64 = 30;
 /// Steps after which a queue node that could not be reached is tried again.
 const RECONNECT_AFTER: u64 = 4;
 
@@ -41,7 +41,7 @@ pub struct Delivery {
     boot: u64,
     pub leases: Leases,
     pub leased: LeasedItems,
-    pub journal: Journal<Memory>,
+    pub journal: Journal<MemoryFile>,
     /// Its Lease streams, by the address of the queue node: also those to former leaders.
     pub links: BTreeMap<String, Link>,
     /// Queue nodes that it wants a stream to.
@@ -50,14 +50,14 @@ pub struct Delivery {
     /// What is between a handout and its results.
     pub attempts: BTreeMap<ItemId, Attempt>,
     /// Results and releases on their way to the queue.
-    pub settles: Vec<Settle>,
+    pub settles: Vec<PendingSettle>,
     pub last_settle: u64,
     /// Settles of before.
-    pub old: Vec<v1::SettleRequest>,
+    pub past_settles: Vec<v1::SettleRequest>,
     /// Who leads, as queue nodes told it.
     pub view: TopologyView,
     /// Grants that the queue took back, as it heard.
-    pub taken_back: BTreeSet<(ItemId, u64)>,
+    pub revoked_grants: BTreeSet<(ItemId, u64)>,
     /// It ends in order, then.
     leaves_at: Option<u64>,
     pub down_until: u64,
@@ -67,18 +67,19 @@ pub struct Delivery {
     /// 1/1000 step.
     clock_rate: u64,
     /// Time that passed in leaps, steps.
-    pub leapt: u64,
+    pub skipped_steps: u64,
 }
 
 impl Delivery {
     pub fn new(clock_rate: u64, queue_nodes: usize) -> Delivery {
-        let (journal, _) = Journal::read(Memory::default(), Vec::new()).expect("an empty journal");
-        let items_max = ITEMS_A_QUEUE_NODE * queue_nodes as u32;
+        let (journal, _) =
+            Journal::read(MemoryFile::default(), Vec::new()).expect("an empty journal");
+        let items_max = ITEMS_PER_QUEUE_NODE * queue_nodes as u32;
         Delivery {
             incarnation: 0,
             boot: 0,
-            leases: Leases::new(KEEPALIVE_EVERY, items_max),
-            leased: LeasedItems::new(FENCE),
+            leases: Leases::new(KEEPALIVE_INTERVAL, items_max),
+            leased: LeasedItems::new(FENCE_TIMEOUT),
             journal,
             links: BTreeMap::new(),
             wanted: Vec::new(),
@@ -86,21 +87,21 @@ impl Delivery {
             attempts: BTreeMap::new(),
             settles: Vec::new(),
             last_settle: 0,
-            old: Vec::new(),
+            past_settles: Vec::new(),
             view: TopologyView::default(),
-            taken_back: BTreeSet::new(),
+            revoked_grants: BTreeSet::new(),
             leaves_at: None,
             down_until: 0,
             paused_until: 0,
             mute_until: 0,
             clock_rate,
-            leapt: 0,
+            skipped_steps: 0,
         }
     }
 
     /// Its monotonic clock.
     fn instant(&self, origin: Instant, now: u64) -> Instant {
-        let ms = (now + self.leapt) * STEP_MS * self.clock_rate / 1000;
+        let ms = (now + self.skipped_steps) * STEP_MS * self.clock_rate / 1000;
         origin + Duration::from_millis(ms)
     }
 
@@ -120,49 +121,49 @@ impl Delivery {
     }
 
     /// Nothing goes wrong any more.
-    pub fn calm_down(&mut self, now: u64) {
+    pub fn clear_faults(&mut self, now: u64) {
         self.mute_until = 0;
         self.paused_until = self.paused_until.min(now);
-        self.old.clear();
+        self.past_settles.clear();
     }
 
-    fn is_away(&self, now: u64) -> bool {
+    fn is_unavailable(&self, now: u64) -> bool {
         self.down_until.max(self.paused_until) > now
     }
 }
 
 impl Stores for Delivery {
-    type Journal = Journal<Memory>;
+    type Journal = Journal<MemoryFile>;
 
     fn leased(&mut self) -> impl DerefMut<Target = LeasedItems> {
         &mut self.leased
     }
 
-    fn journal(&mut self) -> impl DerefMut<Target = Journal<Memory>> {
+    fn journal(&mut self) -> impl DerefMut<Target = Journal<MemoryFile>> {
         &mut self.journal
     }
 }
 
 impl World {
-    pub fn deliveries_act(&mut self) -> Result<(), String> {
+    pub fn step_delivery_nodes(&mut self) -> Result<(), String> {
         for d in 0..self.deliveries.len() {
-            if !self.calm {
-                self.delivery_suffers(d)?;
+            if !self.faults_stopped {
+                self.inject_delivery_faults(d)?;
             }
             if self.deliveries[d]
                 .leaves_at
                 .is_some_and(|at| at <= self.now)
             {
-                self.delivery_dies(d)?;
+                self.crash_delivery_node(d)?;
             }
-            if self.deliveries[d].is_away(self.now) {
+            if self.deliveries[d].is_unavailable(self.now) {
                 continue;
             }
-            if self.rng.one_in(TOPOLOGY_PAUSE) {
-                self.tell_leader(Actor::Delivery(d));
+            if self.rng.one_in(TOPOLOGY_INTERVAL) {
+                self.send_topology(Actor::Delivery(d));
             }
             self.connect(d);
-            if self.rng.one_in(TICK_PAUSE) {
+            if self.rng.one_in(TICK_INTERVAL) {
                 self.tick_leases(d, Vec::new());
             }
             // Its tasks have no order among them.
@@ -185,13 +186,13 @@ impl World {
         node.leases.tick(&mut node.leased, now, &mut effects);
         for effect in effects {
             match effect {
-                Effect::Send(address, what) => self.send_up(d, &address, what),
-                Effect::Work(_, handout) => self.take_up(d, &handout),
-                Effect::Recalled(request) => {
-                    let request = outcomes::write_down(&mut self.deliveries[d], request);
+                Effect::Send(address, what) => self.send_to_queue(d, &address, what),
+                Effect::Work(_, handout) => self.start_attempt(d, &handout),
+                Effect::SettleRecovered(request) => {
+                    let request = outcomes::journal_results(&mut self.deliveries[d], request);
                     self.push_settle(d, request);
                 }
-                Effect::Forgotten(item) => {
+                Effect::Forget(item) => {
                     let node = &mut self.deliveries[d];
                     node.leased.drop_item(item);
                     outcomes::forget(node, item);
@@ -207,52 +208,56 @@ impl World {
         }
     }
 
-    fn delivery_suffers(&mut self, d: usize) -> Result<(), String> {
+    fn inject_delivery_faults(&mut self, d: usize) -> Result<(), String> {
         let now = self.now;
         if self.deliveries[d].down_until > now {
             return Ok(());
         }
         if self.rng.chance(self.faults.delivery_death) {
-            if self.rng.one_in(ORDERLY_ENDS) && self.deliveries[d].leaves_at.is_none() {
+            if self.rng.one_in(GRACEFUL_EXIT_ONE_IN) && self.deliveries[d].leaves_at.is_none() {
                 self.note(|| format!("delivery node {d} leaves"));
-                self.deliveries[d].leaves_at = Some(now + LAST_SETTLES);
+                self.deliveries[d].leaves_at = Some(now + SHUTDOWN_STEPS);
                 self.leave(d)?;
             } else {
-                self.delivery_dies(d)?;
+                self.crash_delivery_node(d)?;
             }
         }
         if self.rng.chance(self.faults.delivery_pause) {
-            self.deliveries[d].paused_until = now + self.standstill();
+            self.deliveries[d].paused_until = now + self.random_pause_steps();
             self.note(|| format!("delivery node {d} stands still"));
         }
         if self.rng.chance(self.faults.mute) {
             self.deliveries[d].mute_until = now + self.rng.within(50, 900);
         }
-        if self.rng.chance(self.faults.turn) {
+        if self.rng.chance(self.faults.switch_queue_node) {
             let slot = self.rng.below(self.replicas.len() as u64) as usize;
             self.follow(d, Some(slot));
         }
-        if self.rng.chance(self.faults.stale_settle) && !self.deliveries[d].old.is_empty() {
-            let of = self.deliveries[d].old.len() as u64;
-            let request = self.deliveries[d].old[self.rng.below(of) as usize].clone();
-            self.ask_settle(d, 0, &request, "");
+        if self.rng.chance(self.faults.stale_settle) && !self.deliveries[d].past_settles.is_empty()
+        {
+            let of = self.deliveries[d].past_settles.len() as u64;
+            let request = self.deliveries[d].past_settles[self.rng.below(of) as usize].clone();
+            self.send_settle(d, 0, &request, "");
         }
         if self.rng.chance(self.faults.retry_items) {
             let node = &self.deliveries[d];
-            let items = node.old.iter().filter_map(|settled| settled.item.clone());
+            let items = node
+                .past_settles
+                .iter()
+                .filter_map(|settled| settled.item.clone());
             let retry = v1::RetryItems {
                 shard: SHARD,
                 items: items.collect(),
             };
             if let Some(leader) = node.leader() {
-                self.send_up(d, &leader.to_string(), Request::Retry(retry));
+                self.send_to_queue(d, &leader.to_string(), Request::Retry(retry));
             }
         }
         Ok(())
     }
 
     /// A queue node tells whom it takes for the leader.
-    pub fn tell_leader(&mut self, to: Actor) {
+    pub fn send_topology(&mut self, to: Actor) {
         let k = self.rng.below(self.replicas.len() as u64) as usize;
         if self.replicas[k].paused_until > self.now {
             return;
@@ -280,10 +285,10 @@ impl World {
         self.net.send(self.now, &mut self.rng, packet);
     }
 
-    pub fn hear_topology(&mut self, d: usize, topology: v1::Topology) {
+    pub fn handle_topology(&mut self, d: usize, topology: v1::Topology) {
         let now = self.delivery_now(d);
         let node = &mut self.deliveries[d];
-        if node.is_away(self.now) {
+        if node.is_unavailable(self.now) {
             return;
         }
         node.view.merge(topology, now);
@@ -314,7 +319,7 @@ impl World {
 
     /// A process dies: its journal holds the replies and the final dots, and a same kernel proves that it is dead. A power cut
     /// takes of the journal what was not synced. A final dot without a reply may have been taken.
-    fn delivery_dies(&mut self, d: usize) -> Result<(), String> {
+    fn crash_delivery_node(&mut self, d: usize) -> Result<(), String> {
         let power = self.rng.one_in(4);
         let until = self.now + 5 + self.rng.below(200);
         self.trace.fold_all(&[d as u64, until, power.into()]);
@@ -330,12 +335,12 @@ impl World {
             true => node.journal.medium().after_power_cut(&mut self.rng),
             false => node.journal.medium().bytes().to_vec(),
         };
-        let (journal, replay) = Journal::read(Memory::default(), left)
+        let (journal, replay) = Journal::read(MemoryFile::default(), left)
             .map_err(|error| format!("delivery node {d} does not start: {error}"))?;
         let before = std::mem::replace(node, Delivery::new(node.clock_rate, count));
         node.journal = journal;
         (node.incarnation, node.boot) = (before.incarnation + 1, before.boot + u64::from(power));
-        (node.down_until, node.leapt) = (until, before.leapt);
+        (node.down_until, node.skipped_steps) = (until, before.skipped_steps);
         node.last_settle = before.last_settle;
         let settles = before.settles.iter().map(|settle| &settle.request);
         for request in settles.filter(|_| power) {
@@ -344,7 +349,7 @@ impl World {
             }
         }
         for (item, attempt) in cut.iter().filter(|_| power) {
-            let Some((token, results)) = attempt.standing() else {
+            let Some((token, results)) = attempt.decided_results() else {
                 continue;
             };
             // It may have come under another grant since.
@@ -355,7 +360,7 @@ impl World {
         }
         let node = &mut self.deliveries[d];
         let (leased, leases) = (&mut node.leased, &mut node.leases);
-        for request in outcomes::take_up(leased, leases, replay.got, replay.past_dot) {
+        for request in outcomes::restore_journal(leased, leases, replay.results, replay.past_dot) {
             self.push_settle(d, request);
         }
         Ok(())

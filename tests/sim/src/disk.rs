@@ -7,11 +7,11 @@ use bytes::Bytes;
 use wal::{EntryKind, HardState, Location, RecoveredEntry, RecoveredGroup, WriteTask};
 
 use crate::real_log::RealLog;
-use crate::replica::Place;
+use crate::replica::LiveEntry;
 use crate::rng::Rng;
 
 #[derive(Clone, PartialEq, Debug)]
-pub struct Stored {
+pub struct StoredEntry {
     pub term: u64,
     pub kind: EntryKind,
     pub context: Bytes,
@@ -19,32 +19,32 @@ pub struct Stored {
 }
 
 /// Why nothing became durable.
-pub enum Trouble {
+pub enum DiskError {
     /// The disk failed: the replica stops for good.
     Failed(String),
     /// The power failed in the middle.
-    Power,
+    PowerLoss,
     /// There is no room for what cannot wait: the process ends, and begins again later.
     NoRoom,
     /// The simulation or the log is wrong.
-    Wrong(String),
+    InvariantViolated(String),
 }
 
 /// Marks the locations of copies: no term is so high.
-const COPIES: u64 = 1 << 63;
+const SNAPSHOT_BODY_FLAG: u64 = 1 << 63;
 
 /// A write that is durable: its number, and where its entries lie.
-pub type Durable = (u64, Vec<(u64, Location)>);
+pub type CompletedWrite = (u64, Vec<(u64, Location)>);
 
 #[derive(Default)]
 pub struct Disk {
     /// By index - 1. `None`: a lying disk lost it.
-    entries: Vec<Option<Stored>>,
+    entries: Vec<Option<StoredEntry>>,
     hard_state: HardState,
     /// Logical truncation; the octets stay, as they would in an older generation.
     truncated: (u64, u64),
     /// Bodies that came with snapshots, by what their locations say.
-    copies: BTreeMap<(u64, u64), Stored>,
+    copies: BTreeMap<(u64, u64), StoredEntry>,
     /// Submitted, not durable.
     pub queue: VecDeque<WriteTask>,
     /// The real code beneath.
@@ -55,7 +55,7 @@ pub struct Disk {
 
 impl Disk {
     /// Makes up to `most` of the oldest writes durable. `lie`: reports them and loses them.
-    pub fn flush(&mut self, most: usize, lie: bool) -> Result<Vec<Durable>, Trouble> {
+    pub fn flush(&mut self, most: usize, lie: bool) -> Result<Vec<CompletedWrite>, DiskError> {
         let count = most.min(self.queue.len());
         let mut tasks: Vec<WriteTask> = self.queue.drain(..count).collect();
         let mut durable = None;
@@ -68,7 +68,8 @@ impl Disk {
             durable = Some(done);
         }
         for task in &tasks {
-            self.adopt(task, lie).map_err(Trouble::Wrong)?;
+            self.adopt(task, lie)
+                .map_err(DiskError::InvariantViolated)?;
         }
         Ok(match durable {
             Some(durable) => durable,
@@ -95,7 +96,7 @@ impl Disk {
             if at > self.entries.len() {
                 return Err(format!("a write leaves a hole before {}", entry.index));
             }
-            let stored = Stored {
+            let stored = StoredEntry {
                 term: entry.term,
                 kind: entry.kind,
                 context: entry.context.clone(),
@@ -107,7 +108,7 @@ impl Disk {
         Ok(())
     }
 
-    fn report(&self, task: &WriteTask) -> Durable {
+    fn report(&self, task: &WriteTask) -> CompletedWrite {
         let place = |entry: &wal::Entry| {
             let at = Location {
                 segment: entry.term,
@@ -131,7 +132,7 @@ impl Disk {
         &mut self,
         begin: (u64, u64),
         found: &mut RecoveredGroup,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), DiskError> {
         if found.term_of(begin.0) == Some(begin.1) {
             return Ok(());
         }
@@ -147,17 +148,17 @@ impl Disk {
     }
 
     /// The node gives its replica up: the log, if it is a real one, stays with what it holds for nobody.
-    pub fn part(&mut self) {
+    pub fn remove_replica(&mut self) {
         if let Some(real) = &mut self.real {
-            real.part();
+            real.remove_replica();
         }
     }
 
     /// The node is given another replica, for which nothing was written yet. What the log calls it.
-    pub fn host(&mut self, group: u32) {
+    pub fn assign_replica(&mut self, group: u32) {
         let mut real = self.real.take();
         if let Some(real) = &mut real {
-            real.host(group);
+            real.assign_replica(group);
         }
         *self = Disk {
             real,
@@ -176,13 +177,13 @@ impl Disk {
     }
 
     /// Keeps bodies that came with a snapshot; where they lie.
-    pub fn keep_copies(
+    pub fn store_snapshot_bodies(
         &mut self,
         snapshot: u64,
         bodies: &[(u64, Bytes)],
-    ) -> Result<Vec<Location>, Trouble> {
+    ) -> Result<Vec<Location>, DiskError> {
         match &mut self.real {
-            Some(real) => real.keep(snapshot, bodies),
+            Some(real) => real.store_snapshot_bodies(snapshot, bodies),
             None => Ok(bodies
                 .iter()
                 .map(|(index, data)| self.keep_copy(snapshot, *index, data.clone()))
@@ -192,12 +193,12 @@ impl Disk {
 
     fn keep_copy(&mut self, snapshot: u64, index: u64, data: Bytes) -> Location {
         let at = Location {
-            segment: COPIES | snapshot >> 1,
+            segment: SNAPSHOT_BODY_FLAG | snapshot >> 1,
             offset: index as u32,
             context_len: 0,
             data_len: data.len() as u32,
         };
-        let stored = Stored {
+        let stored = StoredEntry {
             term: 0,
             kind: EntryKind::Normal,
             context: Bytes::new(),
@@ -208,15 +209,17 @@ impl Disk {
     }
 
     /// What is durable at an index.
-    pub fn get(&self, index: u64) -> Option<&Stored> {
+    pub fn get(&self, index: u64) -> Option<&StoredEntry> {
         self.entries.get(index as usize - 1)?.as_ref()
     }
 
     /// What lies at a location, if it is still that entry.
-    pub fn read(&self, index: u64, at: Location) -> Option<Stored> {
+    pub fn read(&self, index: u64, at: Location) -> Option<StoredEntry> {
         match &self.real {
             Some(real) => real.read(index, at),
-            None if at.segment & COPIES != 0 => self.copies.get(&(at.segment, index)).cloned(),
+            None if at.segment & SNAPSHOT_BODY_FLAG != 0 => {
+                self.copies.get(&(at.segment, index)).cloned()
+            }
             None => {
                 let stored = self.get(index)?;
                 (location(index, stored) == at).then(|| stored.clone())
@@ -236,9 +239,9 @@ impl Disk {
     }
 
     /// The replica is idle: old segments go in which nothing lives, and the log says what it must.
-    pub fn tidy_up(&mut self, live: &BTreeSet<u64>) -> Result<(), Trouble> {
+    pub fn run_maintenance(&mut self, live: &BTreeSet<u64>) -> Result<(), DiskError> {
         match &mut self.real {
-            Some(real) => real.tidy_up(live),
+            Some(real) => real.run_maintenance(live),
             None => Ok(()),
         }
     }
@@ -256,17 +259,18 @@ impl Disk {
     pub fn recovered(
         &mut self,
         rng: &mut Rng,
-        live: &BTreeMap<u64, Place>,
-    ) -> Result<RecoveredGroup, Trouble> {
+        live: &BTreeMap<u64, LiveEntry>,
+    ) -> Result<RecoveredGroup, DiskError> {
         let Some(real) = &mut self.real else {
-            return Ok(self.known());
+            return Ok(self.recover_from_model());
         };
         let (found, in_flight) = real.open(rng, live)?;
-        self.reconcile(&found, &in_flight).map_err(Trouble::Wrong)?;
+        self.reconcile(&found, &in_flight)
+            .map_err(DiskError::InvariantViolated)?;
         Ok(found)
     }
 
-    fn known(&self) -> RecoveredGroup {
+    fn recover_from_model(&self) -> RecoveredGroup {
         let from = self.truncated.0 as usize;
         let kept = self.entries.iter().skip(from).map_while(Option::as_ref);
         let entries = (self.truncated.0 + 1..)
@@ -331,7 +335,7 @@ impl Disk {
                 return Err(format!("nobody wrote what the log has as {entry:?}"));
             };
             entries.truncate(at);
-            entries.push(Some(Stored {
+            entries.push(Some(StoredEntry {
                 term: sent.term,
                 kind: sent.kind,
                 context: sent.context.clone(),
@@ -350,7 +354,7 @@ impl Disk {
 }
 
 /// Term and index name the entry, so that a stale location is noticed.
-fn location(index: u64, stored: &Stored) -> Location {
+fn location(index: u64, stored: &StoredEntry) -> Location {
     Location {
         segment: stored.term,
         offset: index as u32,

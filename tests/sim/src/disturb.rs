@@ -12,24 +12,24 @@ const HOUR_MS: i64 = 3_600_000;
 /// Longer than any gap that cluster time follows, ms.
 const MONTH_MS: i64 = 720 * HOUR_MS;
 /// Steps after which a replica that stood still hears its peers again, at most.
-const PEERS_LATE: u64 = 40;
+const PEER_DELAY_MAX: u64 = 40;
 /// Steps for which a write may find no room before the process starts again, as a real one does.
-const ROOM_PATIENCE: u64 = 500;
+const DISK_FULL_TIMEOUT_STEPS: u64 = 500;
 
 impl World {
-    pub fn disturb(&mut self) {
+    pub fn inject_faults(&mut self) {
         let faults = self.faults.clone();
         let count = self.replicas.len();
         if self.rng.chance(faults.cut) {
-            self.net.shake(&mut self.rng, count);
+            self.net.repartition(&mut self.rng, count);
         }
         if self.rng.chance(faults.slow_link) {
             self.net.slow_down(&mut self.rng, count);
         }
         if self.rng.chance(faults.isolate) {
             let client = match self.rng.below(3) {
-                0 => Actor::Edge(self.one_of(self.edges.len())),
-                _ => Actor::Delivery(self.one_of(self.deliveries.len())),
+                0 => Actor::Edge(self.random_index(self.edges.len())),
+                _ => Actor::Delivery(self.random_index(self.deliveries.len())),
             };
             // Below and above what a lease session lives.
             let until = self.now + self.rng.within(30, 900);
@@ -39,7 +39,7 @@ impl World {
         if self.rng.chance(faults.crash) {
             let all = self.rng.chance(faults.crash_all);
             let power = self.rng.one_in(2);
-            let victim = self.one_of(count);
+            let victim = self.random_index(count);
             for k in (0..count).filter(|&k| all || k == victim) {
                 let until = self.now + 1 + self.rng.below(60);
                 let in_write = self.rng.chance(faults.crash_in_write);
@@ -47,40 +47,40 @@ impl World {
             }
         }
         if self.rng.chance(faults.transfer) {
-            let (k, to) = (self.one_of(count), self.one_of(count));
+            let (k, to) = (self.random_index(count), self.random_index(count));
             let to = self.replicas[to].peer;
             if let Some(group) = self.replicas[k].group.as_mut() {
                 group.handle(Input::TransferLeader { to: Some(to) });
             }
         }
-        self.disturb_disks(count);
-        self.disturb_clocks(count);
+        self.inject_disk_faults(count);
+        self.inject_clock_faults(count);
     }
 
-    fn disturb_disks(&mut self, count: usize) {
+    fn inject_disk_faults(&mut self, count: usize) {
         let faults = self.faults.clone();
         if self.rng.chance(faults.slow_disk) {
-            let k = self.one_of(count);
+            let k = self.random_index(count);
             let replica = &mut self.replicas[k];
             replica.slow_until = self.now + 20 + self.rng.below(120);
             replica.slow_by = if self.rng.one_in(4) { 300 } else { 30 };
         }
         if self.rng.chance(faults.hang_disk) {
-            let k = self.one_of(count);
+            let k = self.random_index(count);
             // Up to a minute: below and above what a replica bears.
             self.replicas[k].hung_until = self.now + self.rng.within(30, 3500);
             self.note(|| format!("the disk of replica {} hangs", k + 1));
         }
-        if self.rng.chance(faults.disk_error) && self.condemned.len() < (count - 1) / 2 {
-            let k = self.one_of(count);
+        if self.rng.chance(faults.disk_error) && self.failing_disks.len() < (count - 1) / 2 {
+            let k = self.random_index(count);
             if let Some(real) = &mut self.replicas[k].disk.real {
-                real.break_down(&mut self.rng);
-                self.condemned.insert(k);
+                real.inject_io_error(&mut self.rng);
+                self.failing_disks.insert(k);
                 self.note(|| format!("the disk of replica {} is about to fail", k + 1));
             }
         }
         if self.rng.chance(faults.full_disk) {
-            let k = self.one_of(count);
+            let k = self.random_index(count);
             let percent = self.rng.within(40, 100);
             if let Some(real) = &mut self.replicas[k].disk.real {
                 real.fill(Some(percent));
@@ -90,56 +90,56 @@ impl World {
         }
         for k in 0..count {
             if self.replicas[k].full_until <= self.now {
-                self.unfill(k);
+                self.free_disk_space(k);
             }
         }
     }
 
-    fn disturb_clocks(&mut self, count: usize) {
+    fn inject_clock_faults(&mut self, count: usize) {
         if self.rng.chance(self.faults.pause) {
-            let k = self.one_of(count);
-            let until = self.now + self.standstill();
+            let k = self.random_index(count);
+            let until = self.now + self.random_pause_steps();
             self.replicas[k].paused_until = until;
             self.note(|| format!("replica {} stands still until {until}", k + 1));
         }
         // A shard without an entry has no earlier time by which to notice a jump.
         if self.rng.chance(self.faults.all_walls_jump) && self.model.rows.shard().time.0 > 0 {
-            let shift = [0, MONTH_MS, MONTH_MS, -MONTH_MS][self.one_of(4)];
-            self.shift_walls(shift);
+            let shift = [0, MONTH_MS, MONTH_MS, -MONTH_MS][self.random_index(4)];
+            self.shift_wall_clocks(shift);
         }
         // One clock at a time lies, and only when all know each other's: of two clocks nobody can tell the right one.
         let known = self
             .replicas
             .iter()
-            .all(|replica| replica.walls.len() + 1 >= count);
+            .all(|replica| replica.peer_wall_clocks.len() + 1 >= count);
         if known && self.rng.chance(self.faults.wall_jump) {
-            let last = self.liar.take();
+            let last = self.skewed_replica.take();
             if let Some(last) = last {
                 self.replicas[last].wall_offset = self.wall_shift + self.rng.below(3000) as i64;
                 // And the others hear of it: what they remember must not be a second lie.
                 let (peer, wall) = (last as u64 + 1, self.replicas[last].wall(self.now));
                 for replica in &mut self.replicas {
                     let clock = replica.clock(self.now);
-                    replica.walls.insert(peer, (wall, clock));
+                    replica.peer_wall_clocks.insert(peer, (wall, clock));
                 }
             }
             if last.is_none() || self.rng.one_in(2) {
-                let k = self.one_of(count);
+                let k = self.random_index(count);
                 let ahead = self.rng.one_in(2);
                 self.replicas[k].wall_offset =
                     self.wall_shift + if ahead { HOUR_MS } else { -HOUR_MS };
-                self.liar = Some(k);
+                self.skewed_replica = Some(k);
                 self.note(|| format!("the wall clock of replica {} jumps", k + 1));
             }
         }
     }
 
     /// Sets the wall clocks of all replicas and edges `shift` ms from true time.
-    fn shift_walls(&mut self, shift: i64) {
+    fn shift_wall_clocks(&mut self, shift: i64) {
         let step = shift - std::mem::replace(&mut self.wall_shift, shift);
         for replica in &mut self.replicas {
             replica.wall_offset += step;
-            for (wall, _) in replica.walls.values_mut() {
+            for (wall, _) in replica.peer_wall_clocks.values_mut() {
                 *wall = wall.saturating_add_signed(step);
             }
         }
@@ -147,13 +147,13 @@ impl World {
     }
 
     /// Steps for which somebody stands still: often longer than an election takes, sometimes several times as long as a lease session lives.
-    pub fn standstill(&mut self) -> u64 {
+    pub fn random_pause_steps(&mut self) -> u64 {
         let most = if self.rng.one_in(3) { 900 } else { 200 };
         self.rng.within(20, most)
     }
 
     /// There is room again on a replica's disk.
-    pub fn unfill(&mut self, k: usize) {
+    pub fn free_disk_space(&mut self, k: usize) {
         if self.replicas[k].full_until == 0 {
             return;
         }
@@ -176,25 +176,25 @@ impl World {
     }
 
     /// A write that finds no room for too long: the process starts again without it.
-    pub fn lose_patience(&mut self, k: usize) {
+    pub fn restart_if_disk_stays_full(&mut self, k: usize) {
         let replica = &mut self.replicas[k];
         if !replica.disk.no_room {
             replica.no_room_since = None;
             return;
         }
         let since = *replica.no_room_since.get_or_insert(self.now);
-        if self.now - since > ROOM_PATIENCE {
+        if self.now - since > DISK_FULL_TIMEOUT_STEPS {
             let until = self.now + 1;
             self.kill(k, until, false, false);
         }
     }
 
     /// Whoever stands still hears nothing before he goes on; then all of it.
-    pub fn stands_still(&mut self, packet: &Packet) -> Option<u64> {
+    pub fn recipient_paused_until(&mut self, packet: &Packet) -> Option<u64> {
         let until = match packet {
             // Its peers come to it a little later than its clients: one that led takes itself for the leader meanwhile.
             Packet::Raft(message) => match self.replicas[slot_of(message.to)].paused_until {
-                until if until > self.now => until + self.rng.below(PEERS_LATE),
+                until if until > self.now => until + self.rng.below(PEER_DELAY_MAX),
                 until => until,
             },
             Packet::Order { to, .. } => self.replicas[*to].paused_until,
@@ -214,7 +214,7 @@ impl World {
         (until > self.now).then_some(until)
     }
 
-    fn one_of(&mut self, count: usize) -> usize {
+    fn random_index(&mut self, count: usize) -> usize {
         self.rng.below(count as u64) as usize
     }
 }

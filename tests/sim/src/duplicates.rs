@@ -3,77 +3,80 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use queue::{ItemId, LeaseSessionId, RecipientId, Token};
+use queue::{ItemId, LeaseSessionId, LeaseToken, RecipientId};
 
 /// Why a remote server may be sent the same item again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Window {
+pub enum DuplicateCause {
     /// The delivery node died after the final dot, before it had the reply.
     DiedPastDot,
     /// The power failed after the reply, and the journal with it, before its settle was committed.
     LostJournal,
     /// The node kept the reply, but its lease session ran out before its settle was committed.
-    SessionRanOut,
+    SessionExpired,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Acceptance {
     session: LeaseSessionId,
-    token: Token,
-    excuse: Option<Window>,
+    token: LeaseToken,
+    duplicate_cause: Option<DuplicateCause>,
     settled: bool,
     /// The remote server tells the sender of it.
-    passed: bool,
+    dsn_passed: bool,
 }
 
 /// What the queue may know of a recipient that a remote server took.
 #[derive(Clone, Copy, Debug)]
-pub struct Taken {
+pub struct AcceptanceSummary {
     /// It may have known nothing of it, or too late.
     pub in_doubt: bool,
     /// The remote server tells the sender of it.
-    pub passed: bool,
+    pub dsn_passed: bool,
 }
 
 /// All that remote servers said 250 to.
 #[derive(Default)]
 pub struct Deliveries {
-    taken: BTreeMap<RecipientId, Vec<Acceptance>>,
+    acceptances: BTreeMap<RecipientId, Vec<Acceptance>>,
     /// Lease sessions that ended; by their time to live?
     ended: BTreeMap<LeaseSessionId, bool>,
     /// Grants that a late success of another node ended.
     revoked: BTreeSet<(ItemId, LeaseSessionId)>,
     /// Second deliveries by cause.
-    pub duplicates: BTreeMap<Window, u64>,
+    pub duplicates: BTreeMap<DuplicateCause, u64>,
 }
 
 impl Deliveries {
     /// `None`: no remote server took it.
-    pub fn taken(&self, recipient: RecipientId) -> Option<Taken> {
-        let taken = self.taken.get(&recipient)?;
+    pub fn taken(&self, recipient: RecipientId) -> Option<AcceptanceSummary> {
+        let taken = self.acceptances.get(&recipient)?;
         let late = |it: &Acceptance| self.ended.get(&it.session) == Some(&true);
-        Some(Taken {
-            in_doubt: taken.len() > 1 || taken.iter().any(|it| it.excuse.is_some() || late(it)),
-            passed: taken.iter().any(|it| it.passed),
+        Some(AcceptanceSummary {
+            in_doubt: taken.len() > 1
+                || taken
+                    .iter()
+                    .any(|it| it.duplicate_cause.is_some() || late(it)),
+            dsn_passed: taken.iter().any(|it| it.dsn_passed),
         })
     }
 
-    /// A remote server took it for a recipient. `excuse`: the node will never know.
+    /// A remote server took it for a recipient. `duplicate_cause`: the node will never know.
     pub fn accepted(
         &mut self,
         recipient: RecipientId,
-        (session, token): (LeaseSessionId, Token),
-        excuse: Option<Window>,
-        passed: bool,
+        (session, token): (LeaseSessionId, LeaseToken),
+        duplicate_cause: Option<DuplicateCause>,
+        dsn_passed: bool,
     ) -> Result<(), String> {
-        let taken = self.taken.entry(recipient).or_default();
+        let taken = self.acceptances.entry(recipient).or_default();
         let ran_out = |session| self.ended.get(session).copied().unwrap_or(false);
         // Its reply was so long in coming that another node had the item before.
         let late = ran_out(&session);
         for before in taken.iter() {
             let ran_out = late || ran_out(&before.session) && !before.settled;
-            let ran_out = ran_out.then_some(Window::SessionRanOut);
-            let Some(window) = before.excuse.or(ran_out) else {
+            let ran_out = ran_out.then_some(DuplicateCause::SessionExpired);
+            let Some(window) = before.duplicate_cause.or(ran_out) else {
                 return Err(format!(
                     "{recipient:?} is delivered under {token:?} of {session:?} and was under {:?} of {:?}, without a cause",
                     before.token, before.session
@@ -84,30 +87,32 @@ impl Deliveries {
         taken.push(Acceptance {
             session,
             token,
-            excuse,
+            duplicate_cause,
             settled: false,
-            passed,
+            dsn_passed,
         });
         Ok(())
     }
 
     /// Power failed at a node: what its journal had of this grant is lost.
-    pub fn journal_lost(&mut self, item: ItemId, token: Token) {
+    pub fn journal_lost(&mut self, item: ItemId, token: LeaseToken) {
         self.each(item, token, |taken| {
             if !taken.settled {
-                taken.excuse = Some(Window::LostJournal);
+                taken.duplicate_cause = Some(DuplicateCause::LostJournal);
             }
         });
     }
 
     /// A settle of this grant stands in the log: from now on there is no excuse, unless it came too late.
-    pub fn settled(&mut self, item: ItemId, token: Token) {
+    pub fn settled(&mut self, item: ItemId, token: LeaseToken) {
         let ended = &self.ended;
-        for taken in of_item(&mut self.taken, item) {
+        for taken in item_acceptances(&mut self.acceptances, item) {
             if taken.token == token && !taken.settled {
                 taken.settled = true;
                 if ended.get(&taken.session) == Some(&true) {
-                    taken.excuse = taken.excuse.or(Some(Window::SessionRanOut));
+                    taken.duplicate_cause = taken
+                        .duplicate_cause
+                        .or(Some(DuplicateCause::SessionExpired));
                 }
             }
         }
@@ -123,7 +128,13 @@ impl Deliveries {
     }
 
     /// A node keeps an item over its own restart, under a new lease session and number.
-    pub fn kept(&mut self, item: ItemId, old: Token, session: LeaseSessionId, new: Token) {
+    pub fn transfer_grant(
+        &mut self,
+        item: ItemId,
+        old: LeaseToken,
+        session: LeaseSessionId,
+        new: LeaseToken,
+    ) {
         self.each(item, old, |taken| {
             (taken.session, taken.token) = (session, new);
         });
@@ -133,15 +144,15 @@ impl Deliveries {
         self.ended.insert(session, expired);
     }
 
-    fn each(&mut self, item: ItemId, token: Token, change: impl FnMut(&mut Acceptance)) {
-        of_item(&mut self.taken, item)
+    fn each(&mut self, item: ItemId, token: LeaseToken, change: impl FnMut(&mut Acceptance)) {
+        item_acceptances(&mut self.acceptances, item)
             .filter(|taken| taken.token == token)
             .for_each(change);
     }
 }
 
 /// Of all recipients of an item.
-fn of_item(
+fn item_acceptances(
     taken: &mut BTreeMap<RecipientId, Vec<Acceptance>>,
     item: ItemId,
 ) -> impl Iterator<Item = &mut Acceptance> {

@@ -9,24 +9,24 @@ use crate::serve::SHARD;
 use crate::world::World;
 
 /// Steps between two looks, on the average; once all is calm somebody waits for it.
-const PAUSE: [u64; 2] = [150, 30];
+const INTERVALS: [u64; 2] = [150, 30];
 /// Items that one look is about at most.
-const AT_ONCE: usize = 16;
+const BATCH_MAX: usize = 16;
 
 impl World {
-    pub fn look_at_held(&mut self) {
-        if !self.rng.one_in(PAUSE[usize::from(self.calm)]) {
+    pub fn hold_or_release_items(&mut self) {
+        if !self.rng.one_in(INTERVALS[usize::from(self.faults_stopped)]) {
             return;
         }
-        let Some(k) = (0..self.replicas.len()).find(|&k| self.leading(k)) else {
+        let Some(k) = (0..self.replicas.len()).find(|&k| self.is_ready_leader(k)) else {
             return;
         };
         let rows = &mut self.model.rows;
-        let held = rows.held().range(None, AT_ONCE).into_iter();
+        let held = rows.held().range(None, BATCH_MAX).into_iter();
         let held: Vec<ItemId> = held.map(|(item, _)| item).collect();
         let waiting = rows.due().range(None, 1).into_iter();
         let waiting: Vec<ItemId> = waiting.map(|(key, _)| key.item).collect();
-        let (action, items) = match !self.calm && self.rng.one_in(4) {
+        let (action, items) = match !self.faults_stopped && self.rng.one_in(4) {
             true => (v1::AdminAction::Hold, waiting),
             false => (v1::AdminAction::Release, held),
         };
@@ -41,7 +41,9 @@ impl World {
             actor: "somebody".into(),
             reason: String::new(),
         };
-        let id = self.replicas[k].serving.wait(Actor::Person, Call::Act);
+        let id = self.replicas[k]
+            .serving
+            .register_request(Actor::Admin, Call::Act);
         self.with_leader(k, |leader, cx| leader.act(id, &request, cx));
     }
 }

@@ -28,7 +28,7 @@ impl History {
             None => {}
         }
         for event in &events {
-            self.ledger.follow(event)?;
+            self.ledger.apply(event)?;
         }
         for event in &events {
             let (message, number) = (event.message, event.item);

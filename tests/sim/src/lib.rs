@@ -45,7 +45,7 @@ mod world;
 
 pub use planted::{Bug, Planted, Search, own_bugs};
 pub use profile::Profile;
-pub use run::{Batch, hunt, number_from, run, run_all};
+pub use run::{Batch, env_number, find_failing_seed, run, run_all};
 #[cfg(feature = "planted-bugs")]
 pub use shipped_bugs::all_bugs;
 pub use world::Outcome;

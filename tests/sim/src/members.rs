@@ -9,7 +9,7 @@ use crate::world::World;
 
 /// Entries that a learner may lack when its promotion is applied: what counts as caught up, and what was proposed in the
 /// meantime.
-const UNDER_WAY: u64 = 150;
+const PROMOTION_LAG_MAX: u64 = 150;
 
 impl World {
     /// The members changed, for all: never fewer votes than copies, and nobody votes who lacks what is committed.
@@ -21,8 +21,8 @@ impl World {
     ) -> Result<(), String> {
         let replica = &mut self.replicas[k];
         replica.conf.insert(index, members.clone());
-        replica.now = Some(members.clone());
-        let Some(fewest) = self.churn.as_ref().map(Churn::fewest) else {
+        replica.latest_members = Some(members.clone());
+        let Some(fewest) = self.churn.as_ref().map(Churn::min_voters) else {
             return Ok(());
         };
         let before = self.model.latest_voters();
@@ -41,7 +41,7 @@ impl World {
                 true => replica.disk.last(),
                 false => 0,
             };
-            if has + UNDER_WAY < index {
+            if has + PROMOTION_LAG_MAX < index {
                 return Err(format!(
                     "peer {peer} votes from entry {index} on, and has entries to {has}"
                 ));
@@ -73,7 +73,7 @@ impl Configurations {
 
     /// Everybody with a vote, in both halves of a joint configuration.
     pub fn latest_voters(&self) -> BTreeSet<u64> {
-        let first = Churn::first();
+        let first = Churn::initial_members();
         let latest = self.0.values().next_back().unwrap_or(&first);
         let all = latest.voters.iter().chain(&latest.voters_outgoing);
         all.copied().collect()

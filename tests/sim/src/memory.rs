@@ -3,18 +3,18 @@
 use std::io;
 use std::path::PathBuf;
 
-use delivery::Medium;
+use delivery::JournalStorage;
 
 use crate::rng::Rng;
 
 /// A file that is synced only when it is written anew.
 #[derive(Default)]
-pub struct Memory {
+pub struct MemoryFile {
     bytes: Vec<u8>,
     synced: usize,
 }
 
-impl Memory {
+impl MemoryFile {
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -30,7 +30,7 @@ impl Memory {
     }
 }
 
-impl Medium for Memory {
+impl JournalStorage for MemoryFile {
     fn path(&self) -> PathBuf {
         "journal".into()
     }
@@ -49,7 +49,7 @@ impl Medium for Memory {
         Ok(())
     }
 
-    fn sync_name(&mut self) -> io::Result<()> {
+    fn sync_rename(&mut self) -> io::Result<()> {
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use edge::append_core::{Needs, Outgoing, Place, message};
+use edge::append_core::{Outgoing, Placement, RequiredExtensions, message};
 use mail::trace::{Protocol, Received};
 use mail::{Envelope, Mailbox, Notify, RecipientDsn, ReversePath};
 use policy::Admission;
@@ -14,15 +14,15 @@ use queue::{RecipientResult, Verdict};
 use crate::rng::Rng;
 
 /// Octets of a chunk of a big message: within a sector of the disk, or over some of them.
-const CHUNK: [usize; 2] = [700, 5000];
+const CHUNK_SIZES: [usize; 2] = [700, 5000];
 /// Recipients of a message at most.
 const RECIPIENTS_MAX: u64 = 5;
 /// One recipient in so many is not as usual: its sender says what it wants to hear.
-const NOTIFIES: u64 = 3;
+const NOTIFY_ONE_IN: u64 = 3;
 /// One message in so many has nobody who hears of it.
-const NULL_PATHS: u64 = 12;
+const NULL_PATH_ONE_IN: u64 = 12;
 /// One message in so many may go to a domain whose mail is held.
-const HELD: u64 = 8;
+const HELD_ONE_IN: u64 = 8;
 
 /// Domains, the tenant that takes mail for each, its class, and who had the right to send there; the last one's mail is held.
 const DOMAINS: [(&str, &str, &str, Option<&str>); 4] = [
@@ -57,9 +57,15 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Its content tells of `number`, and comes in `chunks` (0: at once). `apart`: the queue keeps the parts of messages apart.
-    pub fn new(number: u64, chunks: usize, apart: bool, unix_millis: u64, rng: &mut Rng) -> Draft {
-        let envelope = envelope(apart, rng);
+    /// Its content tells of `number`, and comes in `chunks` (0: at once). `split_parts`: the queue keeps the parts of messages apart.
+    pub fn new(
+        number: u64,
+        chunks: usize,
+        split_parts: bool,
+        unix_millis: u64,
+        rng: &mut Rng,
+    ) -> Draft {
+        let envelope = envelope(split_parts, rng);
         let admissions = envelope.recipients.iter();
         let admissions = admissions.filter_map(|recipient| admission(&recipient.to_string()));
         let trace = Received {
@@ -73,17 +79,17 @@ impl Draft {
             recipients: &envelope.recipients,
             unix_millis,
         };
-        let (outgoing, mut first) = Outgoing::new(trace, apart);
+        let (outgoing, mut first) = Outgoing::new(trace, split_parts);
         let header = format!("Subject: {number}\r\n\r\n");
         first.extend_from_slice(header.as_bytes());
         let size = match chunks {
             0 => 16 + rng.below(256) as usize,
-            _ => CHUNK[rng.below(2) as usize],
+            _ => CHUNK_SIZES[rng.below(2) as usize],
         };
-        let mut octets = (number..).map(|octet| octet as u8);
-        first.extend(octets.by_ref().take(size));
+        let mut bytes = (number..).map(|byte| byte as u8);
+        first.extend(bytes.by_ref().take(size));
         let mut pieces = VecDeque::from([Bytes::from(first)]);
-        pieces.extend((1..chunks).map(|_| octets.by_ref().take(size).collect::<Bytes>()));
+        pieces.extend((1..chunks).map(|_| bytes.by_ref().take(size).collect::<Bytes>()));
         if chunks > 0 {
             pieces.push_back(Bytes::new());
         }
@@ -98,35 +104,41 @@ impl Draft {
     }
 
     /// Its id is drawn.
-    pub fn draw(&mut self, place: Place) {
+    pub fn assign_id(&mut self, place: Placement) {
         if let Some(first) = self.pieces.front_mut() {
-            let mut octets = first.to_vec();
-            self.outgoing.draw(place, &mut octets);
-            *first = octets.into();
+            let mut bytes = first.to_vec();
+            self.outgoing.assign_id(place, &mut bytes);
+            *first = bytes.into();
         }
     }
 
     /// The next request: with the last piece the message.
-    pub fn next(&mut self, place: Place) -> What {
+    pub fn next(&mut self, place: Placement) -> What {
         let piece = self.pieces.pop_front().unwrap_or_default();
         if !self.pieces.is_empty() {
             return self.outgoing.chunk(place, piece);
         }
         let (envelope, admissions) = (&self.envelope, &self.admissions);
-        let mut facts = message(place.id, envelope, Needs::default(), admissions, self.trace);
+        let mut facts = message(
+            place.id,
+            envelope,
+            RequiredExtensions::default(),
+            admissions,
+            self.trace,
+        );
         facts.header_size = (self.outgoing.trace_bytes() + self.header_bytes) as u32;
         self.outgoing.finish(facts, piece)
     }
 }
 
-fn envelope(apart: bool, rng: &mut Rng) -> Envelope {
-    let return_path = match rng.one_in(NULL_PATHS) {
+fn envelope(split_parts: bool, rng: &mut Rng) -> Envelope {
+    let return_path = match rng.one_in(NULL_PATH_ONE_IN) {
         true => ReversePath::Null,
         false => ReversePath::Mailbox(mailbox("sender@example.org".into())),
     };
     let mut envelope = Envelope::new(return_path);
     // Before its parts lie apart, a message has one owner, and nobody's wishes are kept.
-    let domains = match apart && rng.one_in(HELD) {
+    let domains = match split_parts && rng.one_in(HELD_ONE_IN) {
         true => DOMAINS.len() as u64,
         false => DOMAINS.len() as u64 - 1,
     };
@@ -136,13 +148,13 @@ fn envelope(apart: bool, rng: &mut Rng) -> Envelope {
         false => rng.within(1, RECIPIENTS_MAX),
     };
     for number in 0..count {
-        let at = match apart {
+        let at = match split_parts {
             true => rng.below(domains) as usize,
             false => only,
         };
         let address = format!("user{number}@{}", DOMAINS[at].0);
         envelope.recipients.push(mailbox(address));
-        if apart && rng.one_in(NOTIFIES) {
+        if split_parts && rng.one_in(NOTIFY_ONE_IN) {
             let dsn = RecipientDsn {
                 notify: Notify::from_bits(rng.below(8) as u8),
                 original: String::new(),

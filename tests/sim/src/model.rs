@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use mail::Ulid;
 use queue::{
-    Command, Effect, Item, ItemId, LeaseSessionId, LogEntry, MemoryRows, Rows, SettleOutcome,
-    State, Token,
+    Command, Effect, Item, ItemId, ItemState, LeaseSessionId, LeaseToken, LogEntry, MemoryRows,
+    Rows, SettleOutcome,
 };
 
 use replica::node::Membership;
@@ -14,7 +14,7 @@ use replica::node::Membership;
 use crate::duplicates::Deliveries;
 use crate::history::History;
 use crate::members::Configurations;
-use crate::promises::Promises;
+use crate::promises::CommittedFacts;
 use crate::recipients::Recipients;
 use crate::records::Records;
 
@@ -43,7 +43,7 @@ pub struct Model {
     pub(crate) held: BTreeSet<ItemId>,
     /// Remote servers' 250s.
     pub deliveries: Deliveries,
-    pub(crate) tokens: BTreeMap<ItemId, Token>,
+    pub(crate) tokens: BTreeMap<ItemId, LeaseToken>,
     /// The highest that a wall clock of a replica, and what its monotonic one may add, ever was, ms.
     pub latest_clock: u64,
     pub grants: u64,
@@ -51,7 +51,7 @@ pub struct Model {
     /// The members, as entries changed them.
     configurations: Configurations,
     /// What a leader may speak of.
-    pub promises: Promises,
+    pub promises: CommittedFacts,
     /// Of rows, by the entry that wanted it.
     pub digests: BTreeMap<u64, mail::Digest>,
 }
@@ -103,7 +103,7 @@ impl Model {
     }
 
     /// Leader completeness: whoever leads in the term of the last chosen entry or later has them all.
-    pub fn complete(&self, peer: u64, term: u64, last: u64) -> Result<(), String> {
+    pub fn check_leader_completeness(&self, peer: u64, term: u64, last: u64) -> Result<(), String> {
         let chosen = self.chosen.last().map_or(0, |chosen| chosen.0);
         match term < chosen || last >= self.committed() {
             true => Ok(()),
@@ -115,7 +115,12 @@ impl Model {
     }
 
     /// State machine safety: every replica is handed the same entries.
-    pub fn hand_out(&mut self, index: u64, term: u64, context: &Bytes) -> Result<(), String> {
+    pub fn check_committed_entry(
+        &mut self,
+        index: u64,
+        term: u64,
+        context: &Bytes,
+    ) -> Result<(), String> {
         if index == self.committed() + 1 {
             self.chosen.push((term, context.clone()));
             return Ok(());
@@ -150,25 +155,25 @@ impl Model {
             };
         }
         if let Some(facts) = facts {
-            let before = self.foresee(facts)?;
+            let before = self.capture_before(facts)?;
             let ours = queue::apply(&mut self.rows, index, facts);
             if ours != effects {
                 return Err(format!(
                     "entry {index} has effects {effects:?}, and in the model {ours:?}"
                 ));
             }
-            self.hold(index, facts, effects, &before)?;
-            self.follow(facts, effects)?;
+            self.check_entry(index, facts, effects, &before)?;
+            self.track_effects(facts, effects)?;
             if let Command::Records(batch) = &facts.command {
                 self.records.check(index, batch, effects, &mut self.rows)?;
             }
-            self.promises.follow(effects);
+            self.promises.record_effects(effects);
         }
         self.effects.push(effects.to_vec());
         Ok(())
     }
 
-    fn follow(&mut self, facts: &LogEntry, effects: &[Effect]) -> Result<(), String> {
+    fn track_effects(&mut self, facts: &LogEntry, effects: &[Effect]) -> Result<(), String> {
         self.count_expired(facts, effects);
         // A message may end in the entry that tells of it.
         for effect in effects {
@@ -191,7 +196,8 @@ impl Model {
                         let old = self.tokens.insert(kept.item, kept.token);
                         match old {
                             Some(old) if old < kept.token => {
-                                self.deliveries.kept(kept.item, old, *session, kept.token);
+                                self.deliveries
+                                    .transfer_grant(kept.item, old, *session, kept.token);
                             }
                             _ => return Err(format!("{:?} is kept after {old:?}", kept.item)),
                         }
@@ -224,7 +230,7 @@ impl Model {
             }
             Command::ItemTimer(timer) if timer.expire => {
                 let row = self.item(timer.item);
-                let ended = row.is_none_or(|row| row.state == State::Settled);
+                let ended = row.is_none_or(|row| row.state == ItemState::Settled);
                 usize::from(ended)
             }
             _ => 0,
@@ -243,14 +249,14 @@ impl Model {
 
     /// A delivery node is about to send the final dot: its grant must be the one that holds, or a late success of
     /// another node ended it and the word is on its way.
-    pub fn final_dot(
+    pub fn check_final_dot(
         &mut self,
         item: ItemId,
         session: LeaseSessionId,
-        token: Token,
+        token: LeaseToken,
     ) -> Result<(), String> {
         let held = self.item(item).is_some_and(|row| {
-            matches!(row.state, State::Leased { session: s, token: t, .. } if s == session && t == token)
+            matches!(row.state, ItemState::Leased { session: s, token: t, .. } if s == session && t == token)
         });
         match held || self.deliveries.was_revoked(item, session) {
             true => Ok(()),
@@ -262,7 +268,7 @@ impl Model {
     }
 
     /// Every acknowledged message ended, which was held against its recipients then, or is queued.
-    pub fn account(&mut self) -> Result<(), String> {
+    pub fn check_no_message_lost(&mut self) -> Result<(), String> {
         for id in self.acked.clone() {
             let queued = self.rows.messages().get(&id).is_some();
             if !self.finished.contains(&id) && !queued {
@@ -273,7 +279,7 @@ impl Model {
     }
 
     /// What must not outlast its time: remembered ids, uploads, counts of destinations, lease sessions of the dead.
-    pub fn left_behind(&mut self, sessions: usize) -> Option<String> {
+    pub fn find_leak(&mut self, sessions: usize) -> Option<String> {
         let state = self.rows.shard();
         let counts = [
             (

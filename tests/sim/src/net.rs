@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use leader::{Answer, AppendKind, StreamId};
 use mail::Ulid;
-use queue::{ItemId, SettleItem, Token};
+use queue::{ItemId, LeaseToken, SettleItem};
 use replica::node::Message;
 
 use crate::churn::{Order, slot_of};
 use crate::profile::Faults;
 use crate::rng::Rng;
-use crate::snapshots::Parcel;
+use crate::snapshots::SnapshotTransfer;
 
 /// A client of the replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -19,7 +19,7 @@ pub enum Actor {
     Edge(usize),
     Delivery(usize),
     /// Who looks at held items.
-    Person,
+    Admin,
 }
 
 /// By what a client knows the answer to a request.
@@ -39,7 +39,7 @@ pub enum Call {
     Act,
     Settle {
         item: ItemId,
-        token: Token,
+        token: LeaseToken,
         /// Of the delivery node; 0: it has its outcome.
         number: u64,
     },
@@ -92,7 +92,7 @@ pub enum Packet {
         report: Box<proto::v1::SteerReport>,
     },
     /// Staged at the receiver when it arrives.
-    Snapshot(Parcel),
+    Snapshot(SnapshotTransfer),
     /// What became of one: the sender hears it. Peer ids.
     SnapshotSent {
         from: u64,
@@ -111,7 +111,7 @@ pub enum Packet {
 /// Steps, one way, when nothing goes wrong any more.
 const DELAY_MAX_CALM: u64 = 2;
 /// A stream bears the loss of packets better than its loss: it breaks so much more seldom than one is dropped.
-const FRAMES_A_DROP: u64 = 4;
+const FRAMES_PER_DROP: u64 = 4;
 /// Steps that a slow link adds: up to more than two election timeouts.
 const SLOW_LINK_MAX: u64 = 120;
 
@@ -191,7 +191,7 @@ impl Net {
         };
         for packet in [Some(packet), copy].into_iter().flatten() {
             let at = now + rng.within(1, most) + longer.unwrap_or(0);
-            self.put(at, packet);
+            self.schedule(at, packet);
         }
     }
 
@@ -201,23 +201,23 @@ impl Net {
 
     /// Whether the Lease stream of a client breaks with its next frame.
     pub fn breaks(&self, now: u64, rng: &mut Rng, client: Actor) -> bool {
-        let broken = !self.calm && rng.chance(self.faults.drop * FRAMES_A_DROP);
+        let broken = !self.calm && rng.chance(self.faults.drop * FRAMES_PER_DROP);
         broken || self.is_isolated(now, &client)
     }
 
     /// Carries a frame of a stream that holds.
-    pub fn carry(&mut self, now: u64, rng: &mut Rng, packet: Packet) {
+    pub fn send_frame(&mut self, now: u64, rng: &mut Rng, packet: Packet) {
         let most = if self.calm {
             DELAY_MAX_CALM
         } else {
             self.faults.delay
         };
         let at = now + rng.within(1, most);
-        self.put(at, packet);
+        self.schedule(at, packet);
     }
 
     /// Comes at `at`, whatever happens.
-    pub fn put(&mut self, at: u64, packet: Packet) {
+    pub fn schedule(&mut self, at: u64, packet: Packet) {
         self.next += 1;
         self.queue.push(Reverse((at, self.next)));
         self.packets.insert(self.next, packet);
@@ -234,7 +234,7 @@ impl Net {
     }
 
     /// Cuts some links, or heals all.
-    pub fn shake(&mut self, rng: &mut Rng, replicas: usize) {
+    pub fn repartition(&mut self, rng: &mut Rng, replicas: usize) {
         let healed = self.cut.is_empty();
         self.cut.clear();
         if !healed && rng.one_in(2) {

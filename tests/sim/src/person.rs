@@ -9,9 +9,9 @@ use crate::churn::{Churn, GROUP, NODES, row};
 use crate::world::World;
 
 /// Most nodes that take part at once.
-const AT_ONCE: usize = 6;
+const ACTIVE_NODES_MAX: usize = 6;
 /// One in so many troubles changes the number of copies instead.
-const COPIES: u64 = 8;
+const FACTOR_CHANGE_ONE_IN: u64 = 8;
 
 impl World {
     /// A person adds nodes, removes them, loses them.
@@ -31,13 +31,13 @@ impl World {
             .copied()
             .filter(|node| !state.leaving.contains(node))
             .collect();
-        if churn.copies.one_in(COPIES) {
-            self.change_copies(churn);
+        if churn.factor_rng.one_in(FACTOR_CHANGE_ONE_IN) {
+            self.change_replication_factor(churn);
             return;
         }
         let of = churn.rng.below(staying.len() as u64) as usize;
         match churn.rng.below(6) {
-            0..=2 if staying.len() < AT_ONCE && state.highest_node < NODES => {
+            0..=2 if staying.len() < ACTIVE_NODES_MAX && state.highest_node < NODES => {
                 let node = state.highest_node + 1;
                 self.note(|| format!("node {node} is added"));
                 let NodeRow {
@@ -61,30 +61,32 @@ impl World {
             4 => {
                 let rest = LeadershipPause {
                     process: self.replicas[staying[of] as usize - 1].process,
-                    until_ms: self.wall_of_all() + 3_000,
+                    until_ms: self.global_wall_ms() + 3_000,
                 };
                 let node = staying[of];
-                churn.state.apply(&ControlCommand::Rest { node, rest });
+                churn
+                    .state
+                    .apply(&ControlCommand::PauseLeadership { node, rest });
             }
             _ => self.remove_node(churn, staying[of], now),
         }
     }
 
     /// There shall be another number of copies. One alone only while no disk is lost: nobody could promise anything of it.
-    fn change_copies(&mut self, churn: &mut Churn) {
-        let factor = [1, 3, 5][churn.copies.below(3) as usize];
-        if factor == 1 && self.has_lost(churn) {
+    fn change_replication_factor(&mut self, churn: &mut Churn) {
+        let factor = [1, 3, 5][churn.factor_rng.below(3) as usize];
+        if factor == 1 && self.has_lost_node(churn) {
             return;
         }
         let effects = churn
             .state
             .apply(&ControlCommand::SetReplicationFactor { factor });
         self.note(|| format!("{factor} copies are asked for: {effects:?}"));
-        churn.fewest = churn.fewest.min(churn.factor());
+        churn.min_voters = churn.min_voters.min(churn.factor());
     }
 
     /// A node whose disk is lost is not gone yet.
-    fn has_lost(&self, churn: &Churn) -> bool {
+    fn has_lost_node(&self, churn: &Churn) -> bool {
         let lost = |node: &u64| self.replicas[*node as usize - 1].dead;
         churn.state.nodes.keys().any(lost)
     }
@@ -102,8 +104,8 @@ impl World {
     /// ones nobody could promise anything.
     fn lose_node(&mut self, churn: &mut Churn, node: u64, now: Instant) {
         let k = node as usize - 1;
-        let alone = churn.fewest == 1;
-        if alone || self.has_lost(churn) || churn.state.may_leave(node).is_err() {
+        let alone = churn.min_voters == 1;
+        if alone || self.has_lost_node(churn) || churn.state.may_leave(node).is_err() {
             return;
         }
         self.remove_node(churn, node, now);

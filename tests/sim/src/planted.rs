@@ -25,9 +25,9 @@ pub struct Planted {
     /// The disk loses a write that it reported.
     pub lose_flushed_write: bool,
     /// The state store writes down the applied index without the rows.
-    pub applied_apart: bool,
+    pub applied_index_not_atomic: bool,
     /// A segment is released though a body in it lives.
-    pub release_living: bool,
+    pub release_live_segment: bool,
     /// A replica's state machine drifts; only digests of rows are compared.
     pub drift: bool,
     /// A replica is destroyed as soon as the plan is without it, though it may still have to vote.
@@ -35,17 +35,17 @@ pub struct Planted {
     /// A replica that comes back to a node is the peer that it was.
     pub reuse_peers: bool,
     /// The members are not in the batch of the rows.
-    pub members_apart: bool,
+    pub members_not_atomic: bool,
     /// A snapshot's rows are merged into those that a replica has.
     pub rows_merged: bool,
     /// What became of a snapshot is not always reported.
     pub report_lost: bool,
     /// The rows of a snapshot name the places where its bodies lay at its sender.
-    pub places_of_sender: bool,
+    pub keep_sender_locations: bool,
     /// A start does not complete an installation that a crash came into.
     pub half_installed: bool,
     /// A copy is referred to although its body died while it was copied.
-    pub move_blindly: bool,
+    pub move_dead_body: bool,
 }
 
 impl Planted {
@@ -121,7 +121,7 @@ pub fn own_bugs() -> Vec<Bug> {
             "the applied index is not in the batch of the rows",
             Profile::Crashes,
             Planted {
-                applied_apart: true,
+                applied_index_not_atomic: true,
                 ..none
             },
         ),
@@ -130,7 +130,7 @@ pub fn own_bugs() -> Vec<Bug> {
             "a body that died while the collector copied it rises again",
             Profile::Collect,
             Planted {
-                move_blindly: true,
+                move_dead_body: true,
                 ..none
             },
         ),
@@ -157,7 +157,7 @@ pub fn own_bugs() -> Vec<Bug> {
             "the members are not in the batch of the rows",
             Profile::Churn,
             Planted {
-                members_apart: true,
+                members_not_atomic: true,
                 ..none
             },
         ),
@@ -184,7 +184,7 @@ pub fn own_bugs() -> Vec<Bug> {
             "a snapshot's rows name the places where its bodies lay at the sender",
             Profile::Churn,
             Planted {
-                places_of_sender: true,
+                keep_sender_locations: true,
                 ..none
             },
         ),
@@ -202,7 +202,7 @@ pub fn own_bugs() -> Vec<Bug> {
             "a segment is recycled though a body in it lives",
             Profile::Disk,
             Planted {
-                release_living: true,
+                release_live_segment: true,
                 ..none
             },
         ),

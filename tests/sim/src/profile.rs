@@ -106,7 +106,7 @@ pub struct Faults {
     /// Steps of each delivery node: it dies.
     pub delivery_death: u64,
     /// Steps of each delivery node: it turns to another queue node, as it does on an old word of who leads.
-    pub turn: u64,
+    pub switch_queue_node: u64,
     /// Steps of each delivery node: it stands still and goes on.
     pub delivery_pause: u64,
     /// Steps of each delivery node: it settles nothing for a while, though it keeps its lease session.
@@ -122,7 +122,7 @@ pub struct Faults {
     /// Steps of each delivery node: it has what some of its deferred items lacked, and wants them at once.
     pub retry_items: u64,
     /// Keepalives: claim far more room than there is.
-    pub lying_credit: u64,
+    pub inflated_credit: u64,
     /// Steps of each edge: it dies and forgets what it had on the way.
     pub edge_death: u64,
     /// Answered messages: the same id comes again, late.
@@ -143,16 +143,16 @@ pub struct Faults {
 
 impl Faults {
     /// Those of a profile.
-    pub fn of(profile: Profile, rng: &mut Rng) -> Faults {
+    pub fn for_profile(profile: Profile, rng: &mut Rng) -> Faults {
         // The usual weather of a network.
-        let weather = Faults {
+        let baseline = Faults {
             drop: 20,
             duplicate: 50,
             delay: 6,
             drift: 10,
             fetch_fails: 10,
             unreadable: 10,
-            turn: 300,
+            switch_queue_node: 300,
             slow_host: 10,
             lost_answer: 6,
             ..Faults::default()
@@ -167,12 +167,12 @@ impl Faults {
                 transfer: 400,
                 delivery_death: 900,
                 retry_items: 200,
-                ..weather
+                ..baseline
             },
             Profile::Calm => Faults {
                 delay: 2,
                 drift: 1,
-                turn: 300,
+                switch_queue_node: 300,
                 ..Faults::default()
             },
             Profile::Crashes => Faults {
@@ -182,14 +182,14 @@ impl Faults {
                 delivery_death: 300,
                 edge_death: 400,
                 real_log: rng.one_in(4),
-                ..weather
+                ..baseline
             },
             Profile::Versions => Faults {
                 crash: 60,
                 crash_all: 6,
                 transfer: 200,
                 versions: true,
-                ..weather
+                ..baseline
             },
             Profile::Churn => Faults {
                 cut: 250,
@@ -206,7 +206,7 @@ impl Faults {
                 churn: 150,
                 real_log: real,
                 collect: real && rng.one_in(2),
-                ..weather
+                ..baseline
             },
             Profile::Network => Faults {
                 cut: 60,
@@ -216,9 +216,9 @@ impl Faults {
                 duplicate: 10,
                 delay: 20,
                 transfer: 200,
-                turn: 100,
+                switch_queue_node: 100,
                 unreadable: 3,
-                ..weather
+                ..baseline
             },
             Profile::Disk => Faults {
                 crash: 100,
@@ -231,7 +231,7 @@ impl Faults {
                 upload: 2,
                 real_log: true,
                 collect: rng.one_in(3),
-                ..weather
+                ..baseline
             },
             Profile::Clocks => Faults {
                 pause: 120,
@@ -239,9 +239,9 @@ impl Faults {
                 all_walls_jump: 500,
                 drift: 20,
                 transfer: 100,
-                turn: 60,
+                switch_queue_node: 60,
                 delivery_pause: 150,
-                ..weather
+                ..baseline
             },
             Profile::Collect => Faults {
                 crash: 100,
@@ -254,7 +254,7 @@ impl Faults {
                 defer: 2,
                 real_log: true,
                 collect: true,
-                ..weather
+                ..baseline
             },
             Profile::Clients => Faults {
                 transfer: 300,
@@ -266,12 +266,12 @@ impl Faults {
                 settle_twice: 5,
                 stale_settle: 30,
                 retry_items: 100,
-                lying_credit: 10,
+                inflated_credit: 10,
                 defer: 4,
                 edge_death: 150,
                 late_retry: 3,
                 upload: 5,
-                ..weather
+                ..baseline
             },
         }
     }

@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leader::{Answer, Out, Outgoing, item_id};
+use leader::{Answer, LeaderOutput, Outgoing, item_id};
 use proto::v1::lease_event::What;
 use proto::v1::{AppendOutcome, SettleOutcome};
-use queue::{Effect, ItemId, LeaseSessionId, Rows, SettleOutcome as Settled, State, Token};
+use queue::{
+    Effect, ItemId, ItemState, LeaseSessionId, LeaseToken, Rows, SettleOutcome as Settled,
+};
 
 use crate::model::Model;
 use crate::net::Call;
@@ -13,21 +15,21 @@ use crate::world::World;
 
 /// What the log has that a leader may speak of.
 #[derive(Default)]
-pub struct Promises {
-    granted: BTreeSet<(ItemId, LeaseSessionId, Token)>,
-    settled: BTreeSet<(ItemId, Token)>,
+pub struct CommittedFacts {
+    granted: BTreeSet<(ItemId, LeaseSessionId, LeaseToken)>,
+    settled: BTreeSet<(ItemId, LeaseToken)>,
     /// Keepalives that are written and not answered.
     kept_alive: BTreeMap<LeaseSessionId, u64>,
 }
 
-impl Promises {
+impl CommittedFacts {
     /// A settle of this grant stands in the log.
-    pub fn is_settled(&self, item: ItemId, token: Token) -> bool {
+    pub fn is_settled(&self, item: ItemId, token: LeaseToken) -> bool {
         self.settled.contains(&(item, token))
     }
 
     /// An entry was applied for the first time.
-    pub fn follow(&mut self, effects: &[Effect]) {
+    pub fn record_effects(&mut self, effects: &[Effect]) {
         for effect in effects {
             match effect {
                 Effect::Granted {
@@ -58,7 +60,7 @@ impl Promises {
 
 impl World {
     /// Holds what a replica's leader wants done.
-    pub fn hold_out(&mut self, k: usize, out: &Out) -> Result<(), String> {
+    pub fn check_leader_output(&mut self, k: usize, out: &LeaderOutput) -> Result<(), String> {
         let replica = &self.replicas[k];
         if let Some(leader) = &replica.serving.leader
             && !out.proposals.is_empty()
@@ -72,13 +74,13 @@ impl World {
         }
         for (request, answer) in &out.answers {
             if let Some(call) = self.replicas[k].serving.call(*request) {
-                self.model.hold_answer(call, answer)?;
+                self.model.check_answer(call, answer)?;
             }
         }
         for (_, outgoing) in &out.events {
             let (Outgoing::Event(event) | Outgoing::Read { event, .. }) = outgoing;
             if let Some(what) = &event.what {
-                self.model.hold_event(what)?;
+                self.model.check_event(what)?;
             }
         }
         Ok(())
@@ -86,7 +88,7 @@ impl World {
 }
 
 impl Model {
-    fn hold_answer(&mut self, call: Call, answer: &Answer) -> Result<(), String> {
+    fn check_answer(&mut self, call: Call, answer: &Answer) -> Result<(), String> {
         use AppendOutcome::{AlreadyQueued, Created};
         match (call, answer) {
             (Call::Append { id }, Answer::Append(Created | AlreadyQueued, _))
@@ -115,7 +117,7 @@ impl Model {
                 Call::Settle { item, token, .. },
                 Answer::Settle(SettleOutcome::AlreadyTerminal, _),
             ) => match self.rows.items().get(&item).map(|row| row.state.clone()) {
-                Some(state @ State::Leased { token: now, .. }) if now == token => {
+                Some(state @ ItemState::Leased { token: now, .. }) if now == token => {
                     Err(format!("{item:?} is said to be over, and is {state:?}"))
                 }
                 _ => Ok(()),
@@ -124,7 +126,7 @@ impl Model {
         }
     }
 
-    fn hold_event(&mut self, what: &What) -> Result<(), String> {
+    fn check_event(&mut self, what: &What) -> Result<(), String> {
         match what {
             What::KeptAlive(kept) => {
                 let session = LeaseSessionId(kept.session);
@@ -135,7 +137,7 @@ impl Model {
                 Ok(())
             }
             What::Handout(handout) => {
-                let (session, token) = (LeaseSessionId(handout.session), Token(handout.token));
+                let (session, token) = (LeaseSessionId(handout.session), LeaseToken(handout.token));
                 let item = handout.item.as_ref().and_then(item_id);
                 let item = item.ok_or_else(|| format!("a handout names no item: {handout:?}"))?;
                 match self.promises.granted.contains(&(item, session, token)) {

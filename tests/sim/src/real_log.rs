@@ -9,13 +9,13 @@ use bytes::Bytes;
 use queue::ClusterId;
 use replica::collect::Move;
 use wal::{
-    GONE, Location, Log, LogConfig, LogReader, LogWriter, OpenError, RecoveredGroup, SimDisk,
-    WriteError, WriteTask,
+    Location, Log, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA, RecoveredGroup,
+    SimDisk, WriteError, WriteTask,
 };
 
-use crate::collecting::Collecting;
-use crate::disk::{Durable, Stored, Trouble};
-use crate::replica::Place;
+use crate::collecting::CollectorDriver;
+use crate::disk::{CompletedWrite, DiskError, StoredEntry};
+use crate::replica::LiveEntry;
 use crate::rng::Rng;
 
 const DIR: &str = "/log";
@@ -24,7 +24,7 @@ const CAPACITY: u64 = 6 << 20;
 /// The largest entry, octets: segments are as small as the log allows with it, about 160 KiB.
 pub const ENTRY_MAX: u32 = 32 << 10;
 /// Octets of a batch: a burst of writes takes several.
-const BATCH: usize = 8 << 10;
+const BATCH_BYTES: usize = 8 << 10;
 
 pub struct RealLog {
     disk: SimDisk,
@@ -32,7 +32,7 @@ pub struct RealLog {
     group: u32,
     /// Whether it collects what is dead.
     collects: bool,
-    collecting: Option<Collecting>,
+    collecting: Option<CollectorDriver>,
     /// Octets that the collector copied, before the present life.
     copied: u64,
     open: Option<(LogWriter, LogReader)>,
@@ -65,7 +65,7 @@ impl RealLog {
             replicas: Some([self.group].into()),
             segment_bytes: 0,
             max_entry_bytes: ENTRY_MAX,
-            batch_bytes: BATCH,
+            batch_bytes: BATCH_BYTES,
             background: false,
             ..LogConfig::new(ClusterId([7; 16]), 7)
         }
@@ -76,8 +76,8 @@ impl RealLog {
     pub fn open(
         &mut self,
         rng: &mut Rng,
-        live: &BTreeMap<u64, Place>,
-    ) -> Result<(RecoveredGroup, Vec<WriteTask>), Trouble> {
+        live: &BTreeMap<u64, LiveEntry>,
+    ) -> Result<(RecoveredGroup, Vec<WriteTask>), DiskError> {
         if std::mem::take(&mut self.crash_in_start) {
             self.disk.crash_after(rng.below(12));
         }
@@ -96,34 +96,41 @@ impl RealLog {
             other => other,
         };
         let (writer, reader, mut found) = opened.map_err(|error| match error {
-            OpenError::Io { .. } => Trouble::Failed(error.to_string()),
-            _ => Trouble::Wrong(format!("no start: {error}")),
+            OpenError::Io { .. } => DiskError::Failed(error.to_string()),
+            _ => DiskError::InvariantViolated(format!("no start: {error}")),
         })?;
         self.disk.crash_after(u64::MAX);
         self.collecting = self
             .collects
-            .then(|| Collecting::new(self.group, &writer, reader.clone(), live));
+            .then(|| CollectorDriver::new(self.group, &writer, reader.clone(), live));
         self.open = Some((writer, reader));
         if let Some(damaged) = found.damaged.first() {
-            return Err(Trouble::Wrong(format!("no bits rot here, but {damaged:?}")));
+            return Err(DiskError::InvariantViolated(format!(
+                "no bits rot here, but {damaged:?}"
+            )));
         }
         let group = found.groups.remove(&self.group).unwrap_or_default();
         Ok((group, std::mem::take(&mut self.in_flight)))
     }
 
     /// What is durable, and the positions of what found no room.
-    pub fn write(&mut self, tasks: &[WriteTask]) -> Result<(Vec<Durable>, Vec<usize>), Trouble> {
+    pub fn write(
+        &mut self,
+        tasks: &[WriteTask],
+    ) -> Result<(Vec<CompletedWrite>, Vec<usize>), DiskError> {
         let Some((writer, _)) = &mut self.open else {
-            return Err(Trouble::Wrong("a closed log is written".into()));
+            return Err(DiskError::InvariantViolated(
+                "a closed log is written".into(),
+            ));
         };
         let (written, left) = match writer.write(tasks) {
             Ok(written) => (written, Vec::new()),
             Err(WriteError::NoSpace { written, unwritten }) => (written, unwritten),
             Err(WriteError::Fatal(_)) if self.disk.is_down() => {
                 self.in_flight = tasks.to_vec();
-                return Err(Trouble::Power);
+                return Err(DiskError::PowerLoss);
             }
-            Err(WriteError::Fatal(error)) => return Err(Trouble::Failed(error.to_string())),
+            Err(WriteError::Fatal(error)) => return Err(DiskError::Failed(error.to_string())),
         };
         let durable = written
             .into_iter()
@@ -131,10 +138,10 @@ impl RealLog {
         Ok((durable.collect(), left))
     }
 
-    pub fn read(&self, index: u64, at: Location) -> Option<Stored> {
+    pub fn read(&self, index: u64, at: Location) -> Option<StoredEntry> {
         let (_, reader) = self.open.as_ref()?;
         let entry = reader.read_entry(at, self.group, index).ok()?;
-        Some(Stored {
+        Some(StoredEntry {
             term: entry.term,
             kind: entry.kind,
             context: entry.context,
@@ -143,20 +150,20 @@ impl RealLog {
     }
 
     /// The replica goes: nothing that the log holds of it counts any more.
-    pub fn part(&mut self) {
+    pub fn remove_replica(&mut self) {
         if let Some((writer, _)) = &mut self.open {
-            writer.set_group_state(self.group, GONE);
+            writer.set_group_state(self.group, REMOVED_REPLICA);
         }
     }
 
     /// The node is given another replica, for which nothing was written yet.
-    pub fn host(&mut self, group: u32) {
+    pub fn assign_replica(&mut self, group: u32) {
         self.group = group;
         self.in_flight.clear();
     }
 
     /// Begins the replica's log at a snapshot, at a start: what a crash came into.
-    pub fn begin_at(&mut self, begin: (u64, u64)) -> Result<(), Trouble> {
+    pub fn begin_at(&mut self, begin: (u64, u64)) -> Result<(), DiskError> {
         let task = WriteTask {
             group: self.group,
             number: 0,
@@ -168,24 +175,26 @@ impl RealLog {
         let (_, left) = self.write(&[task])?;
         match left.is_empty() {
             true => Ok(()),
-            false => Err(Trouble::NoRoom),
+            false => Err(DiskError::NoRoom),
         }
     }
 
     /// Bodies that came with a snapshot; they are pinned in its name until [`RealLog::installed`].
-    pub fn keep(
+    pub fn store_snapshot_bodies(
         &mut self,
         snapshot: u64,
         bodies: &[(u64, Bytes)],
-    ) -> Result<Vec<Location>, Trouble> {
+    ) -> Result<Vec<Location>, DiskError> {
         let Some((writer, _)) = &mut self.open else {
-            return Err(Trouble::Wrong("a snapshot comes to a closed log".into()));
+            return Err(DiskError::InvariantViolated(
+                "a snapshot comes to a closed log".into(),
+            ));
         };
         let kept = writer.write_bodies(self.group, bodies);
         let locations = kept.map_err(|error| match error {
-            WriteError::NoSpace { .. } => Trouble::NoRoom,
-            WriteError::Fatal(_) if self.disk.is_down() => Trouble::Power,
-            WriteError::Fatal(error) => Trouble::Failed(error.to_string()),
+            WriteError::NoSpace { .. } => DiskError::NoRoom,
+            WriteError::Fatal(_) if self.disk.is_down() => DiskError::PowerLoss,
+            WriteError::Fatal(error) => DiskError::Failed(error.to_string()),
         })?;
         let segments = locations.iter().map(|location| location.segment);
         writer.segments().pin(snapshot, segments);
@@ -193,7 +202,7 @@ impl RealLog {
     }
 
     /// The durable rows refer to the bodies of a snapshot.
-    pub fn installed(&mut self, snapshot: u64, live: &BTreeMap<u64, Place>, now_ms: u64) {
+    pub fn installed(&mut self, snapshot: u64, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
         self.flushed(live, now_ms);
         if let Some((writer, _)) = &mut self.open {
             writer.segments().unpin(snapshot);
@@ -207,7 +216,7 @@ impl RealLog {
     }
 
     /// Releases what nothing refers to, and writes what an idle log writes.
-    pub fn tidy_up(&mut self, live: &BTreeSet<u64>) -> Result<(), Trouble> {
+    pub fn run_maintenance(&mut self, live: &BTreeSet<u64>) -> Result<(), DiskError> {
         let Some((writer, _)) = &mut self.open else {
             return Ok(());
         };
@@ -219,20 +228,20 @@ impl RealLog {
             }
         }
         segments.maintain();
-        match writer.mark() {
+        match writer.mark_durable() {
             Ok(()) | Err(WriteError::NoSpace { .. }) => Ok(()),
-            Err(WriteError::Fatal(_)) if self.disk.is_down() => Err(Trouble::Power),
-            Err(WriteError::Fatal(error)) => Err(Trouble::Failed(error.to_string())),
+            Err(WriteError::Fatal(_)) if self.disk.is_down() => Err(DiskError::PowerLoss),
+            Err(WriteError::Fatal(error)) => Err(DiskError::Failed(error.to_string())),
         }
     }
 
     /// A step of the collector; true when it did something.
-    pub fn collect(&mut self, now_ms: u64) -> Result<bool, Trouble> {
+    pub fn collect(&mut self, now_ms: u64) -> Result<bool, DiskError> {
         let Some(collecting) = &mut self.collecting else {
             return Ok(false);
         };
         match collecting.step(now_ms) {
-            Err(Trouble::Failed(_)) if self.disk.is_down() => Err(Trouble::Power),
+            Err(DiskError::Failed(_)) if self.disk.is_down() => Err(DiskError::PowerLoss),
             other => other,
         }
     }
@@ -240,11 +249,11 @@ impl RealLog {
     /// Copies that the rows are to name.
     pub fn moves(&mut self) -> Vec<Move> {
         let collecting = self.collecting.as_mut();
-        collecting.map_or_else(Vec::new, Collecting::moves)
+        collecting.map_or_else(Vec::new, CollectorDriver::moves)
     }
 
     /// The rows are written down.
-    pub fn flushed(&mut self, live: &BTreeMap<u64, Place>, now_ms: u64) {
+    pub fn flushed(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
         if let Some(collecting) = &mut self.collecting {
             collecting.flushed(live, now_ms);
         }
@@ -252,7 +261,7 @@ impl RealLog {
 
     /// Octets that the collector copied.
     pub fn copied(&self) -> u64 {
-        self.copied + self.collecting.as_ref().map_or(0, Collecting::copied)
+        self.copied + self.collecting.as_ref().map_or(0, CollectorDriver::copied)
     }
 
     /// Less room than mail may use.
@@ -284,7 +293,7 @@ impl RealLog {
     }
 
     /// The next flush, or the next write, fails.
-    pub fn break_down(&mut self, rng: &mut Rng) {
+    pub fn inject_io_error(&mut self, rng: &mut Rng) {
         match rng.one_in(2) {
             true => self.disk.fail_next_sync(),
             false => self.disk.fail_next_write(io::ErrorKind::Other),

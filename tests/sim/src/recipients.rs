@@ -12,22 +12,22 @@ use crate::duplicates::Deliveries;
 use crate::message::admission;
 
 /// A message that an edge sent whole.
-struct Sent {
+struct SentMessage {
     /// All octets, in the order in which a next hop gets them.
     body: Bytes,
     /// Somebody hears of it.
-    heard: bool,
-    recipients: BTreeMap<RecipientId, Wanted>,
+    has_return_path: bool,
+    recipients: BTreeMap<RecipientId, ExpectedRecipient>,
 }
 
-struct Wanted {
+struct ExpectedRecipient {
     address: String,
     notify: Option<Notify>,
 }
 
 /// How often a sender heard of a recipient.
 #[derive(Clone, Copy, Default, Debug)]
-struct Heard {
+struct DsnCounts {
     failed: usize,
     relayed: usize,
     delayed: usize,
@@ -36,19 +36,19 @@ struct Heard {
 /// What a report says: about which message, and of each recipient its address and what happened.
 #[derive(Clone)]
 struct ParsedReport {
-    about: Ulid,
-    of: Vec<(String, String)>,
+    original_id: Ulid,
+    actions: Vec<(String, String)>,
 }
 
 /// All of them.
 #[derive(Default)]
 pub struct Recipients {
-    sent: BTreeMap<Ulid, Sent>,
+    sent: BTreeMap<Ulid, SentMessage>,
     /// Chunks on their way, of messages that may come to nothing.
     chunks: BTreeMap<Ulid, Vec<u8>>,
     /// Reports that a leader composed, whether or not they came to be.
     composed: BTreeMap<Ulid, ParsedReport>,
-    heard: BTreeMap<(Ulid, String), Heard>,
+    dsn_counts: BTreeMap<(Ulid, String), DsnCounts>,
 }
 
 impl Recipients {
@@ -63,9 +63,9 @@ impl Recipients {
                 let mut body = append.body.to_vec();
                 body.extend(self.chunks.remove(&id).unwrap_or_default());
                 let facts = append.facts.clone().unwrap_or_default();
-                let sent = Sent {
+                let sent = SentMessage {
                     body: body.into(),
-                    heard: !facts.return_path.is_empty(),
+                    has_return_path: !facts.return_path.is_empty(),
                     recipients: wanted(id, &facts),
                 };
                 self.sent.insert(id, sent);
@@ -80,7 +80,7 @@ impl Recipients {
     }
 
     /// A delivery node is given the mail of its owner, with the recipients of that owner, and all octets.
-    pub fn hold_handout(&self, handout: &v1::Handout) -> Result<(), String> {
+    pub fn check_handout(&self, handout: &v1::Handout) -> Result<(), String> {
         let item = lease::ItemId::from_wire(handout.item.as_ref());
         let (Some(item), Some(message)) = (item, &handout.message) else {
             return Err(format!("a handout names nothing: {handout:?}"));
@@ -99,7 +99,7 @@ impl Recipients {
             let id = recipient_id(crate::attempts::id(item), number);
             let known = sent.recipients.get(&id);
             let owner = admission(&recipient.address);
-            let whose = |owner: &policy::Admission| {
+            let owner_matches = |owner: &policy::Admission| {
                 let principal = owner.principal.is_some();
                 (&*owner.tenant, &*owner.class, principal)
                     == (
@@ -109,7 +109,7 @@ impl Recipients {
                     )
             };
             if known.is_none_or(|known| known.address != recipient.address)
-                || !owner.as_ref().is_some_and(whose)
+                || !owner.as_ref().is_some_and(owner_matches)
             {
                 return Err(format!(
                     "{} of {item} is handed out as mail of tenant {}, class {}, and is that of {owner:?}",
@@ -131,20 +131,23 @@ impl Recipients {
         for report in reports {
             let from = report.offset as usize;
             let text = data.get(from..from + report.facts.size as usize);
-            let said = text.and_then(|text| read(&String::from_utf8_lossy(text)));
-            if let Some(said) = said {
-                self.composed.insert(report.facts.message, said);
+            let parsed = text.and_then(|text| parse_dsn(&String::from_utf8_lossy(text)));
+            if let Some(parsed) = parsed {
+                self.composed.insert(report.facts.message, parsed);
             }
         }
     }
 
     /// A message began to exist. If it is a report, its sender hears what it says, sooner or later.
     pub fn created(&mut self, id: Ulid) -> Result<(), String> {
-        let Some(said) = self.composed.get(&id).cloned() else {
+        let Some(parsed) = self.composed.get(&id).cloned() else {
             return Ok(());
         };
-        for (address, action) in said.of {
-            let heard = self.heard.entry((said.about, address.clone())).or_default();
+        for (address, action) in parsed.actions {
+            let heard = self
+                .dsn_counts
+                .entry((parsed.original_id, address.clone()))
+                .or_default();
             let count = match action.as_str() {
                 "failed" => &mut heard.failed,
                 "relayed" => &mut heard.relayed,
@@ -153,9 +156,9 @@ impl Recipients {
             };
             *count += 1;
             if *count > 1 {
-                let about = said.about;
+                let original_id = parsed.original_id;
                 return Err(format!(
-                    "the sender of {about} hears twice that {address} is {action}"
+                    "the sender of {original_id} hears twice that {address} is {action}"
                 ));
             }
         }
@@ -168,7 +171,7 @@ impl Recipients {
             return Ok(());
         };
         for (recipient, wanted) in &sent.recipients {
-            let heard = self.heard.get(&(id, wanted.address.clone()));
+            let heard = self.dsn_counts.get(&(id, wanted.address.clone()));
             let heard = heard.copied().unwrap_or_default();
             let notify = wanted.notify;
             let wants = [
@@ -176,14 +179,15 @@ impl Recipients {
                 notify.is_some_and(|notify| notify.success),
                 notify.is_none_or(|notify| notify.delay),
             ];
-            let [failure, success, delay] = wants.map(|wants| usize::from(wants && sent.heard));
+            let [failure, success, delay] =
+                wants.map(|wants| usize::from(wants && sent.has_return_path));
             let fits = match deliveries.taken(*recipient) {
                 // The queue may not know of it, or know it too late.
                 Some(taken) if taken.in_doubt => {
                     heard.failed <= failure && heard.relayed <= success
                 }
                 Some(taken) => {
-                    heard.failed == 0 && heard.relayed == success * usize::from(!taken.passed)
+                    heard.failed == 0 && heard.relayed == success * usize::from(!taken.dsn_passed)
                 }
                 None => heard.failed == failure && heard.relayed == 0,
             };
@@ -199,7 +203,7 @@ impl Recipients {
     }
 }
 
-fn wanted(id: Ulid, facts: &v1::MessageFacts) -> BTreeMap<RecipientId, Wanted> {
+fn wanted(id: Ulid, facts: &v1::MessageFacts) -> BTreeMap<RecipientId, ExpectedRecipient> {
     let mut all = BTreeMap::new();
     for (item, number) in facts.items.iter().zip(0..) {
         let item_id = ItemId {
@@ -208,7 +212,7 @@ fn wanted(id: Ulid, facts: &v1::MessageFacts) -> BTreeMap<RecipientId, Wanted> {
         };
         for (recipient, number) in item.recipients.iter().zip(0..) {
             let dsn = recipient.dsn.as_ref().map(mail::RecipientDsn::from);
-            let wanted = Wanted {
+            let wanted = ExpectedRecipient {
                 address: recipient.address.clone(),
                 notify: dsn.and_then(|dsn| dsn.notify),
             };
@@ -223,23 +227,23 @@ pub fn recipient_id(item: ItemId, number: u32) -> RecipientId {
 }
 
 /// The part of a report that is for programs (RFC 3464).
-fn read(text: &str) -> Option<ParsedReport> {
+fn parse_dsn(text: &str) -> Option<ParsedReport> {
     let value =
         |line: &str, field: &str| line.strip_prefix(field).map(|rest| rest.trim().to_owned());
-    let mut said: Option<ParsedReport> = None;
+    let mut parsed: Option<ParsedReport> = None;
     let mut address = None;
     for line in text.lines() {
         if let Some(id) = value(line, "X-Queue-ID:") {
-            let about = Ulid::from_string(&id).ok()?;
-            said = Some(ParsedReport {
-                about,
-                of: Vec::new(),
+            let original_id = Ulid::from_string(&id).ok()?;
+            parsed = Some(ParsedReport {
+                original_id,
+                actions: Vec::new(),
             });
         } else if let Some(of) = value(line, "Final-Recipient: rfc822;") {
             address = Some(of);
-        } else if let (Some(action), Some(said)) = (value(line, "Action:"), &mut said) {
-            said.of.push((address.take()?, action));
+        } else if let (Some(action), Some(parsed)) = (value(line, "Action:"), &mut parsed) {
+            parsed.actions.push((address.take()?, action));
         }
     }
-    said
+    parsed
 }

@@ -9,33 +9,35 @@ use crate::net::{Actor, Call};
 use crate::world::World;
 
 /// Steps between two batches, on average.
-const PAUSE: u64 = 40;
+const WRITE_INTERVAL: u64 = 40;
 /// Different keys: few, so that writes meet, and so that one entry removes all that have expired.
 const KEYS: u64 = 8;
 
 impl World {
     /// The client does not ask which version is in force: the leader must refuse what comes too early.
     pub fn write_records(&mut self) {
-        if !self.faults.versions || self.quiet || !self.rng.one_in(PAUSE) {
+        if !self.faults.versions || self.no_new_mail || !self.rng.one_in(WRITE_INTERVAL) {
             return;
         }
-        let Some(k) = (0..self.replicas.len()).find(|&k| self.leading(k)) else {
+        let Some(k) = (0..self.replicas.len()).find(|&k| self.is_ready_leader(k)) else {
             return;
         };
         let count = 1 + self.rng.below(3);
         let batch = RecordBatch {
-            writes: (0..count).map(|_| self.draw_write()).collect(),
+            writes: (0..count).map(|_| self.random_write()).collect(),
             events: Vec::new(),
         };
         self.note(|| format!("a client asks {}: {batch:?}", k + 1));
         let full = self.majority_full();
-        let request = self.replicas[k].serving.wait(Actor::Person, Call::Act);
+        let request = self.replicas[k]
+            .serving
+            .register_request(Actor::Admin, Call::Act);
         self.with_leader(k, |leader, cx| {
             leader.write_records(batch, request, full, cx)
         });
     }
 
-    fn draw_write(&mut self) -> RecordWrite {
+    fn random_write(&mut self) -> RecordWrite {
         let key = Bytes::from(format!("space/tenant/{}", self.rng.below(KEYS)));
         let expected = match self.rng.below(6) {
             0 => Some(0),

@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use leader::placement::Hosted;
+use leader::placement::HostedReplica;
 use queue::MemoryRows;
 use queue::control::log_group;
 use replica::node::{Committed, Group, GroupConfig, Limits, Membership};
-use replica::storage::{CacheBudget, GroupLog, Hole};
+use replica::storage::{CacheBudget, GroupLog, LogGapError};
 use wal::{HardState, Location};
 
 use crate::churn::GROUP;
-use crate::disk::{Disk, Trouble};
+use crate::disk::{Disk, DiskError};
 use crate::planted::Planted;
 use crate::profile::Faults;
 use crate::real_log::RealLog;
 use crate::rng::Rng;
-use crate::serve::{Serving, retry};
+use crate::serve::{ServingState, retry};
 use crate::snapshots::Snapshots;
 
 /// How one seed's replicas are sized: small enough that every bound is met in a short run.
@@ -32,7 +32,7 @@ pub struct Knobs {
 }
 
 impl Knobs {
-    pub fn draw(rng: &mut Rng, faults: &Faults) -> Knobs {
+    pub fn random(rng: &mut Rng, faults: &Faults) -> Knobs {
         const DAYS_5: u64 = 5 * 24 * 3600 * 1000;
         let pick = |rng: &mut Rng, of: [u64; 3]| of[rng.below(3) as usize];
         let mut limits = Limits {
@@ -65,17 +65,17 @@ impl Knobs {
 
 /// An entry with bodies that live: how many octets of it, and where it lies.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
-    pub octets: u64,
+pub struct LiveEntry {
+    pub live_bytes: u64,
     pub at: Location,
 }
 
 /// The state store: rows, the index up to which they are applied, and where bodies lie, written down as one.
 #[derive(Clone, Default)]
-pub struct Flushed {
+pub struct FlushedState {
     pub rows: MemoryRows,
     pub applied: u64,
-    pub live: BTreeMap<u64, Place>,
+    pub live: BTreeMap<u64, LiveEntry>,
     /// The members as of the applied index.
     pub members: Membership,
     /// Index and term of the last snapshot that was installed.
@@ -91,19 +91,19 @@ pub struct Replica {
     pub disk: Disk,
     pub rows: MemoryRows,
     /// Newest version of the state machine that its program knows.
-    pub knows: u32,
+    pub supported_version: u32,
     pub applied: u64,
     /// Where the entries lie whose bodies live: what the state store knows of the log.
-    pub live: BTreeMap<u64, Place>,
+    pub live: BTreeMap<u64, LiveEntry>,
     /// The state store as of its last flush.
-    pub flushed: Flushed,
+    pub flushed: FlushedState,
     /// The members as of the applied index, and those that came with entries after it.
     pub members: Membership,
     pub conf: BTreeMap<u64, Membership>,
     /// The members that were handed out last.
-    pub now: Option<Membership>,
+    pub latest_members: Option<Membership>,
     /// The replica that the node has, durably; `None`: none.
-    pub hosted: Option<Hosted>,
+    pub hosted: Option<HostedReplica>,
     /// Those that it had, as the log calls them.
     pub gone: BTreeSet<u32>,
     /// Rises with each process.
@@ -124,7 +124,7 @@ pub struct Replica {
     /// Something else fills its disk until then.
     pub full_until: u64,
     /// What the others were last told of its disk.
-    pub told_full: bool,
+    pub reported_full: bool,
     /// Step since which a write finds no room.
     pub no_room_since: Option<u64>,
     /// Its disk failed; the process never starts again.
@@ -135,10 +135,10 @@ pub struct Replica {
     /// Of the wall clock, ms.
     pub wall_offset: i64,
     /// What the wall clocks of the others said, and the own monotonic clock then (steps).
-    pub walls: BTreeMap<u64, (u64, u64)>,
+    pub peer_wall_clocks: BTreeMap<u64, (u64, u64)>,
     /// Time that passed in leaps, steps.
-    pub leapt: u64,
-    pub serving: Serving,
+    pub skipped_steps: u64,
+    pub serving: ServingState,
 }
 
 impl Replica {
@@ -155,20 +155,20 @@ impl Replica {
             group: None,
             disk,
             rows: MemoryRows::default(),
-            knows: queue::version::NEWEST,
+            supported_version: queue::version::NEWEST,
             applied: 0,
             replays_to: 0,
             live: BTreeMap::new(),
-            flushed: Flushed {
+            flushed: FlushedState {
                 members: members.clone(),
-                ..Flushed::default()
+                ..FlushedState::default()
             },
             members: members.clone(),
             conf: BTreeMap::new(),
-            now: None,
-            hosted: members.voters.contains(&peer).then_some(Hosted {
+            latest_members: None,
+            hosted: members.voters.contains(&peer).then_some(HostedReplica {
                 peer,
-                made_at: 0,
+                created_at_version: 0,
                 leaving: false,
             }),
             gone: BTreeSet::new(),
@@ -183,35 +183,37 @@ impl Replica {
             slow_by: 30,
             hung_until: 0,
             full_until: 0,
-            told_full: false,
+            reported_full: false,
             no_room_since: None,
             dead: false,
             next_tick: 0,
             clock_rate: rng.within(1000 - faults.drift, 1000 + faults.drift),
             wall_offset: rng.below(3000) as i64,
-            walls: BTreeMap::new(),
-            leapt: 0,
-            serving: Serving::default(),
+            peer_wall_clocks: BTreeMap::new(),
+            skipped_steps: 0,
+            serving: ServingState::default(),
         }
     }
 
     /// Own monotonic clock, steps.
     pub fn clock(&self, now: u64) -> u64 {
-        (now + self.leapt) * self.clock_rate / 1000
+        (now + self.skipped_steps) * self.clock_rate / 1000
     }
 
     /// Own wall clock, ms; the clocks of replicas differ by some seconds at least.
     pub fn wall(&self, now: u64) -> u64 {
-        let true_ms = crate::world::EPOCH_MS + (now + self.leapt) * crate::world::STEP_MS;
+        let true_ms = crate::world::EPOCH_MS + (now + self.skipped_steps) * crate::world::STEP_MS;
         true_ms.saturating_add_signed(self.wall_offset)
     }
 
     /// The wall clocks of the others, carried forward.
-    pub fn other_walls(&self, now: u64) -> Vec<u64> {
+    pub fn peer_wall_times(&self, now: u64) -> Vec<u64> {
         let clock = self.clock(now);
-        let walls = self.walls.values();
+        let peer_wall_clocks = self.peer_wall_clocks.values();
         let elapsed = |heard: u64| (clock - heard) * crate::world::STEP_MS;
-        walls.map(|(wall, heard)| wall + elapsed(*heard)).collect()
+        peer_wall_clocks
+            .map(|(wall, heard)| wall + elapsed(*heard))
+            .collect()
     }
 
     /// A process starts on what the disk holds.
@@ -220,7 +222,7 @@ impl Replica {
         knobs: &Knobs,
         planted: &Planted,
         rng: &mut Rng,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), DiskError> {
         let mut found = self.disk.recovered(rng, &self.flushed.live)?;
         if let Some(begin) = self.flushed.installed
             && begin.0 == self.flushed.applied
@@ -233,15 +235,15 @@ impl Replica {
         let disk = &self.disk;
         // Changes of membership are read at once; whatever else stays where it lies.
         let log = GroupLog::recovered(&found, Arc::clone(&budget), |entry| {
-            let hole = Hole {
+            let hole = LogGapError {
                 index: entry.index,
                 last: 0,
             };
             let stored = disk.read(entry.index, entry.location).ok_or(hole)?;
-            Ok::<_, Hole>((stored.context, stored.data))
+            Ok::<_, LogGapError>((stored.context, stored.data))
         })
-        .map_err(|error| Trouble::Wrong(error.to_string()))?;
-        Flushed {
+        .map_err(|error| DiskError::InvariantViolated(error.to_string()))?;
+        FlushedState {
             rows: self.rows,
             applied: self.applied,
             live: self.live,
@@ -257,7 +259,7 @@ impl Replica {
         };
         self.replays_to = log.last();
         let group = Group::new(config, log, hard_state, self.applied);
-        self.group = Some(group.map_err(|error| Trouble::Wrong(error.to_string()))?);
+        self.group = Some(group.map_err(|error| DiskError::InvariantViolated(error.to_string()))?);
         Ok(())
     }
 
@@ -266,17 +268,17 @@ impl Replica {
         self.group = None;
         self.disk.crash(rng, power, in_write);
         self.no_room_since = None;
-        self.told_full = false;
-        self.walls.clear();
+        self.reported_full = false;
+        self.peer_wall_clocks.clear();
         self.paused_until = 0;
         self.to_apply.clear();
         self.conf.clear();
-        self.now = None;
+        self.latest_members = None;
         self.snapshots = Snapshots::default();
         self.process += 1;
         self.steer_term = 0;
         self.fetching.clear();
-        self.serving = Serving::default();
+        self.serving = ServingState::default();
         self.down_until = until;
     }
 }

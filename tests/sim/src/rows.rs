@@ -12,20 +12,20 @@ use queue::{
 };
 use wal::Location;
 
-use crate::replica::Place;
+use crate::replica::LiveEntry;
 
-pub struct Located<'a> {
+pub struct RowsWithLocations<'a> {
     pub rows: &'a mut MemoryRows,
-    pub live: &'a BTreeMap<u64, Place>,
+    pub live: &'a BTreeMap<u64, LiveEntry>,
 }
 
-impl ShardRows for Located<'_> {
+impl ShardRows for RowsWithLocations<'_> {
     fn locate(&self, index: u64) -> Option<Location> {
         self.live.get(&index).map(|place| place.at)
     }
 }
 
-impl Rows for Located<'_> {
+impl Rows for RowsWithLocations<'_> {
     fn shard(&self) -> ShardState {
         self.rows.shard()
     }

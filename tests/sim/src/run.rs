@@ -18,13 +18,13 @@ thread_local! {
 
 /// One seed; a panic of raft-rs is a failure like any other.
 pub fn run(seed: u64, profile: Profile, planted: Planted, trace: bool) -> Result<Outcome, String> {
-    caught(planted, trace, || {
+    catch_panic(planted, trace, || {
         World::new(seed, profile, planted, trace).run(profile.chaos_steps())
     })
 }
 
 fn run_scenario(scenario: fn(), planted: Planted, trace: bool) -> Result<(), String> {
-    caught(planted, trace, || {
+    catch_panic(planted, trace, || {
         planted.plant();
         scenario();
         Ok(())
@@ -32,7 +32,7 @@ fn run_scenario(scenario: fn(), planted: Planted, trace: bool) -> Result<(), Str
 }
 
 /// Turns a panic of `work` into an error, and removes the bugs that it planted.
-fn caught<T>(
+fn catch_panic<T>(
     planted: Planted,
     trace: bool,
     work: impl FnOnce() -> Result<T, String>,
@@ -58,7 +58,7 @@ fn caught<T>(
 }
 
 /// A number from the environment; no number there is a mistake of whoever set it.
-pub fn number_from(variable: &str) -> Option<u64> {
+pub fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(
         text.parse()
@@ -80,8 +80,8 @@ pub struct Batch {
 
 impl Batch {
     /// A count over all seeds that passed.
-    pub fn sum(&self, of: fn(&Outcome) -> u64) -> u64 {
-        self.outcomes.iter().map(of).sum()
+    pub fn sum(&self, counter: fn(&Outcome) -> u64) -> u64 {
+        self.outcomes.iter().map(counter).sum()
     }
 }
 
@@ -163,7 +163,7 @@ pub fn run_all(profile: Profile, first: u64, seeds: u64) -> Batch {
 }
 
 /// The first of `seeds` seeds that shows a bug, and how it shows. A scenario counts as seed 0.
-pub fn hunt(bug: &Bug, seeds: u64) -> Option<(u64, String)> {
+pub fn find_failing_seed(bug: &Bug, seeds: u64) -> Option<(u64, String)> {
     match bug.search {
         Search::Seeds(profile) => {
             (1..=seeds).find_map(|seed| Some((seed, run(seed, profile, bug.planted, false).err()?)))

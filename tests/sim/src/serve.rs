@@ -8,32 +8,32 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use leader::{
-    Answer, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, Out, Pending, Policy,
-    Streams,
+    Answer, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput,
+    PendingHeaderRead, Policy, Streams,
 };
-use leader::{Failure, Piece, ReportSettings, RequestId, Ticket, Unreadable};
+use leader::{BodyPiece, ProposalFailure, ReportSettings, RequestId, Ticket, UnreadableBody};
 use proto::v1::{AppendOutcome, SettleOutcome};
 use queue::retry::Policy as Retry;
 use queue::version::NEWEST;
 use queue::{LogEntry, Rows};
-use resource::ReportDomains;
+use resource::DsnSenderDomains;
 
 use crate::churn::{GROUP, slot_of};
 use crate::net::{Actor, Ask, Call, Packet};
-use crate::rows::Located;
+use crate::rows::RowsWithLocations;
 use crate::world::{STEP_MS, World};
 
 /// The only shard.
 pub const SHARD: u32 = GROUP - 1;
 
 /// A leader has its turn in one of so many steps, for all that came since: as a busy node gathers what a burst of events brings.
-const TURN_PAUSE: u64 = 4;
+const LEADER_RUN_INTERVAL: u64 = 4;
 
 /// Octets of bodies that a process remembers: some are read from its log.
 const BODY_CACHE_BYTES: usize = 2 << 10;
 
 /// What a process keeps beside its rows. A new one begins with nothing.
-pub struct Serving {
+pub struct ServingState {
     /// While the replica leads.
     pub leader: Option<Leader>,
     pub streams: Streams,
@@ -48,15 +48,15 @@ pub struct Serving {
     /// Committed and not applied.
     pub by_index: BTreeMap<u64, Ticket>,
     /// Header blocks that reports wait for.
-    headers: VecDeque<(Pending, Vec<Piece>)>,
+    headers: VecDeque<(PendingHeaderRead, Vec<BodyPiece>)>,
     /// Handouts without a body.
-    pub(super) unreadable: VecDeque<Unreadable>,
+    pub(super) unreadable: VecDeque<UnreadableBody>,
     numbers: Arc<AtomicU64>,
 }
 
-impl Default for Serving {
-    fn default() -> Serving {
-        Serving {
+impl Default for ServingState {
+    fn default() -> ServingState {
+        ServingState {
             leader: None,
             streams: Streams::default(),
             bodies: BodyCache::new(BODY_CACHE_BYTES),
@@ -72,9 +72,9 @@ impl Default for Serving {
     }
 }
 
-impl Serving {
+impl ServingState {
     /// Somebody waits for the answer to a request. Gives its number.
-    pub fn wait(&mut self, from: Actor, call: Call) -> RequestId {
+    pub fn register_request(&mut self, from: Actor, call: Call) -> RequestId {
         self.last_request += 1;
         self.requests.insert(self.last_request, (from, call));
         self.last_request
@@ -97,17 +97,17 @@ impl World {
         let address = self.leader_address(k);
         let serving = &mut self.replicas[k].serving;
         if let Some(former) = serving.leader.take() {
-            let mut out = Out::default();
-            former.ended(&address, &mut serving.streams, &mut out);
+            let mut out = LeaderOutput::default();
+            former.step_down(&address, &mut serving.streams, &mut out);
             serving.streams.leader_changed(SHARD, &mut out);
             serving.by_index.clear();
-            self.carry_out(k, out);
+            self.dispatch_output(k, out);
         }
         if !leads {
             return;
         }
-        let told = ReportSettings {
-            reports: ReportDomains::named("queue.example"),
+        let settings = ReportSettings {
+            reports: DsnSenderDomains::named("queue.example"),
             ..ReportSettings::default()
         };
         let (now, seed) = (self.instant(k), self.rng.next());
@@ -117,20 +117,20 @@ impl World {
             term,
             policy: Policy {
                 retry: self.knobs.retry,
-                reports: Arc::new(told),
+                reports: Arc::new(settings),
             },
             applied: replica.applied,
-            waits: false,
+            awaits_policy: false,
             seed,
             tickets: replica.serving.numbers.clone(),
         };
-        let (wall, others) = (replica.wall(self.now), replica.other_walls(self.now));
+        let (wall, others) = (replica.wall(self.now), replica.peer_wall_times(self.now));
         let leader = Leader::elected(config, wall, &others, now);
         replica.serving.leader = Some(leader);
     }
 
     /// It leads, and has applied an entry of its own term.
-    pub fn leading(&self, k: usize) -> bool {
+    pub fn is_ready_leader(&self, k: usize) -> bool {
         let leader = self.replicas[k].serving.leader.as_ref();
         leader.is_some_and(Leader::is_ready)
     }
@@ -144,15 +144,15 @@ impl World {
     pub fn with_leader(
         &mut self,
         k: usize,
-        f: impl FnOnce(&mut Leader, &mut LeaderContext<'_, Located<'_>>),
+        f: impl FnOnce(&mut Leader, &mut LeaderContext<'_, RowsWithLocations<'_>>),
     ) -> bool {
         let now = self.instant(k);
         let replica = &mut self.replicas[k];
         let Some(leader) = replica.serving.leader.as_mut() else {
             return false;
         };
-        let mut out = Out::default();
-        let mut rows = Located {
+        let mut out = LeaderOutput::default();
+        let mut rows = RowsWithLocations {
             rows: &mut replica.rows,
             live: &replica.live,
         };
@@ -164,33 +164,36 @@ impl World {
             out: &mut out,
         };
         f(leader, &mut cx);
-        self.carry_out(k, out);
+        self.dispatch_output(k, out);
         true
     }
 
     /// What a leader does by itself, and what its disk gave back for it.
-    pub fn lead(&mut self, k: usize) {
+    pub fn run_leader(&mut self, k: usize) {
         while let Some(what) = self.replicas[k].serving.unreadable.pop_front() {
             let id = what.id;
-            if !self.with_leader(k, |leader, cx| leader.unreadable(what, cx)) {
+            if !self.with_leader(k, |leader, cx| leader.handle_unreadable_body(what, cx)) {
                 let streams = &mut self.replicas[k].serving.streams;
-                streams.give_back(id.stream, id.bytes);
+                streams.refund(id.stream, id.bytes);
             }
         }
-        if self.replicas[k].serving.leader.is_none() || !self.rng.one_in(TURN_PAUSE) {
+        if self.replicas[k].serving.leader.is_none() || !self.rng.one_in(LEADER_RUN_INTERVAL) {
             return;
         }
-        let versions = self.replicas.iter().map(|replica| replica.knows);
+        let versions = self
+            .replicas
+            .iter()
+            .map(|replica| replica.supported_version);
         let members_know = versions.min().unwrap_or(NEWEST);
         let environment = Environment {
             slept_ms: 0,
-            members_know,
+            voters_supported_version: members_know,
         };
         if self.rng.one_in(2) {
             self.read_headers(k);
         }
         let replica = &self.replicas[k];
-        let (wall, others) = (replica.wall(self.now), replica.other_walls(self.now));
+        let (wall, others) = (replica.wall(self.now), replica.peer_wall_times(self.now));
         self.with_leader(k, |leader, cx| {
             leader.run(environment, cx);
             if leader.is_clock_check_due(cx.now) {
@@ -204,8 +207,8 @@ impl World {
             // A report goes without what cannot be read.
             let header = self.read_pieces(k, &pieces).unwrap_or_default();
             let request = match &pending {
-                Pending::Settle(_, request) => Some(*request),
-                Pending::Timer(..) | Pending::Report(..) => None,
+                PendingHeaderRead::Settle(_, request) => Some(*request),
+                PendingHeaderRead::Timer(..) | PendingHeaderRead::Report(..) => None,
             };
             let goes_on = self.with_leader(k, |leader, cx| {
                 leader.header_read(pending, &header, cx);
@@ -217,8 +220,8 @@ impl World {
     }
 
     /// Octets of a body from the log, unless the disk fails just then.
-    pub(super) fn read_pieces(&mut self, k: usize, pieces: &[Piece]) -> Option<Bytes> {
-        if !self.calm && self.rng.chance(self.faults.unreadable) {
+    pub(super) fn read_pieces(&mut self, k: usize, pieces: &[BodyPiece]) -> Option<Bytes> {
+        if !self.faults_stopped && self.rng.chance(self.faults.unreadable) {
             return None;
         }
         let mut all = Vec::new();
@@ -231,8 +234,8 @@ impl World {
     }
 
     /// Takes what a leader gave out to where it goes.
-    fn carry_out(&mut self, k: usize, out: Out) {
-        if let Err(error) = self.hold_out(k, &out) {
+    fn dispatch_output(&mut self, k: usize, out: LeaderOutput) {
+        if let Err(error) = self.check_leader_output(k, &out) {
             self.failure = Some(error);
         }
         let serving = &mut self.replicas[k].serving;
@@ -260,7 +263,7 @@ impl World {
             self.answer_request(k, request, answer);
         }
         for (stream, event) in out.events {
-            self.send_down(k, stream, event);
+            self.send_to_delivery(k, stream, event);
         }
     }
 
@@ -283,20 +286,20 @@ impl World {
     }
 
     /// A proposal came to nothing, or nobody knows.
-    pub fn give_up(&mut self, k: usize, ticket: Ticket, why: Failure) {
+    pub fn fail_proposal(&mut self, k: usize, ticket: Ticket, reason: ProposalFailure) {
         let address = self.leader_address(k);
         let serving = &mut self.replicas[k].serving;
         serving.tickets.remove(&ticket);
         if let Some(request) = serving.at_commit.remove(&ticket) {
-            let outcome = why.append_outcome();
+            let outcome = reason.append_outcome();
             let answer = Answer::Append(outcome, address.clone());
             self.answer_request(k, request, answer);
         }
-        let mut out = Out::default();
+        let mut out = LeaderOutput::default();
         if let Some(leader) = self.replicas[k].serving.leader.as_mut() {
-            leader.failed(ticket, why, &address, &mut out);
+            leader.fail_proposal(ticket, reason, &address, &mut out);
         }
-        self.carry_out(k, out);
+        self.dispatch_output(k, out);
     }
 
     /// Hands the proposals of this step over in one batch.
@@ -313,21 +316,22 @@ impl World {
     pub(super) fn leader_address(&self, k: usize) -> String {
         let leader = match &self.replicas[k].group {
             Some(group) => group.leader().map(slot_of).filter(|&leader| leader != k),
-            None => self.told_leader(),
+            None => self.gossiped_leader(),
         };
         leader.map(|leader| leader.to_string()).unwrap_or_default()
     }
 
     /// The leader of whom a node without a replica knows: nodes tell one another what they lead. While things go wrong it knows
     /// of none, which is the harder case; afterwards of the one that leads.
-    fn told_leader(&self) -> Option<usize> {
+    fn gossiped_leader(&self) -> Option<usize> {
         let term = |&k: &usize| Some(self.replicas[k].group.as_ref()?.status().term);
-        let leaders = (0..self.replicas.len()).filter(|&k| self.calm && self.leading(k));
+        let leaders =
+            (0..self.replicas.len()).filter(|&k| self.faults_stopped && self.is_ready_leader(k));
         leaders.max_by_key(term)
     }
 
     /// A request of an Append or a Settle stream.
-    pub fn ask(&mut self, from: Actor, k: usize, call: Call, ask: Ask) {
+    pub fn handle_request(&mut self, from: Actor, k: usize, call: Call, ask: Ask) {
         let replica = &self.replicas[k];
         if replica.group.is_none() && replica.hosted.is_some() {
             return;
@@ -341,7 +345,7 @@ impl World {
             return self.answer(from, call, answer);
         }
         let full = self.majority_full();
-        let request = self.replicas[k].serving.wait(from, call);
+        let request = self.replicas[k].serving.register_request(from, call);
         self.with_leader(k, |leader, cx| match ask {
             Ask::Append(what) => leader.append(what, request, full, cx),
             Ask::Settle(item) => leader.decide_settle(*item, request, cx),

@@ -7,35 +7,35 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use queue::{MemoryRows, Rows, Table};
-use replica::node::{Input, Made, Membership, Message, SnapshotAction, SnapshotInput};
+use replica::node::{Input, Membership, Message, SnapshotAction, SnapshotInput, SnapshotMeta};
 
 use crate::churn::slot_of;
 use crate::net::Packet;
-use crate::replica::Flushed;
+use crate::replica::FlushedState;
 use crate::world::{TICK_STEP_MS, World};
 
 /// Steps that one is on its way at most.
-const TRAVELS_MAX: u64 = 120;
+const TRANSIT_STEPS_MAX: u64 = 120;
 
 /// What one carries.
-pub struct Content {
-    flushed: Flushed,
+pub struct SnapshotContent {
+    flushed: FlushedState,
     /// By the index of their entries.
     bodies: BTreeMap<u64, Bytes>,
 }
 
 /// One on its way.
 #[derive(Clone)]
-pub struct Parcel {
+pub struct SnapshotTransfer {
     /// Peer ids.
     from: u64,
     to: u64,
     id: u64,
     message: Box<Message>,
-    content: Arc<Content>,
+    content: Arc<SnapshotContent>,
 }
 
-impl Parcel {
+impl SnapshotTransfer {
     /// The slot that it goes to.
     pub fn slot(&self) -> usize {
         slot_of(self.to)
@@ -45,12 +45,12 @@ impl Parcel {
 /// What a replica knows of snapshots.
 #[derive(Default)]
 pub struct Snapshots {
-    made: BTreeMap<u64, Arc<Content>>,
+    made: BTreeMap<u64, Arc<SnapshotContent>>,
     /// Made, and not known to have arrived or failed: the last entry of each, by its id.
     running: BTreeMap<u64, u64>,
     /// By their ids.
-    staged: BTreeMap<u64, Arc<Content>>,
-    install: Option<Made>,
+    staged: BTreeMap<u64, Arc<SnapshotContent>>,
+    install: Option<SnapshotMeta>,
 }
 
 impl World {
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Of what the state store has written down; not for one that was no member then.
-    fn make_snapshot(&mut self, k: usize, to: u64) -> Result<Option<Made>, String> {
+    fn make_snapshot(&mut self, k: usize, to: u64) -> Result<Option<SnapshotMeta>, String> {
         let id = self.rng.next();
         let replica = &mut self.replicas[k];
         let flushed = replica.flushed.clone();
@@ -102,14 +102,14 @@ impl World {
             })?;
             bodies.insert(index, stored.data);
         }
-        let made = Made {
+        let made = SnapshotMeta {
             id,
             index: flushed.applied,
             term: self.model.term_of(flushed.applied),
             members: flushed.members.clone(),
             body_bytes: 0,
         };
-        let content = Arc::new(Content { flushed, bodies });
+        let content = Arc::new(SnapshotContent { flushed, bodies });
         replica.snapshots.made.insert(id, content);
         replica.snapshots.running.insert(id, made.index);
         self.note(|| format!("replica {} makes {made:?} for {to}", k + 1));
@@ -130,32 +130,38 @@ impl World {
             ));
         };
         let from = self.replicas[k].peer;
-        let at = self.now + self.rng.within(5, TRAVELS_MAX);
-        let lost = !self.calm && self.rng.one_in(4);
+        let at = self.now + self.rng.within(5, TRANSIT_STEPS_MAX);
+        let lost = !self.faults_stopped && self.rng.one_in(4);
         if lost {
-            self.tell_sender(at, sent(from, to, id, false));
+            self.report_to_sender(at, sent(from, to, id, false));
             return Ok(());
         }
-        let parcel = Parcel {
+        let parcel = SnapshotTransfer {
             from,
             to,
             id,
             message,
             content,
         };
-        self.net.put(at, Packet::Snapshot(parcel));
+        self.net.schedule(at, Packet::Snapshot(parcel));
         Ok(())
     }
 
     /// The sender hears what became of it, always.
-    fn tell_sender(&mut self, at: u64, sent: Packet) {
+    fn report_to_sender(&mut self, at: u64, sent: Packet) {
         if !self.planted.report_lost || self.rng.one_in(2) {
-            self.net.put(at, sent);
+            self.net.schedule(at, sent);
         }
     }
 
     /// What became of a snapshot reaches its sender.
-    pub fn hear_sent(&mut self, from: u64, to: u64, id: u64, staged: bool) -> Result<(), String> {
+    pub fn handle_snapshot_outcome(
+        &mut self,
+        from: u64,
+        to: u64,
+        id: u64,
+        staged: bool,
+    ) -> Result<(), String> {
         let k = slot_of(from);
         if self.replicas[k].peer != from {
             return Ok(());
@@ -168,7 +174,7 @@ impl World {
 
     /// The log waits for a snapshot that is on its way: what follows it must be there when it has arrived, or it was for
     /// nothing, and so is the next one.
-    pub fn truncated(&mut self, k: usize, first: u64) -> Result<(), String> {
+    pub fn truncate_log(&mut self, k: usize, first: u64) -> Result<(), String> {
         self.replicas[k].disk.truncate(first);
         let running = self.replicas[k].snapshots.running.values();
         match running.min() {
@@ -181,8 +187,8 @@ impl World {
     }
 
     /// It arrives. The sender always hears how it went, and not always the truth.
-    pub fn take_snapshot(&mut self, parcel: Parcel) -> Result<(), String> {
-        let Parcel {
+    pub fn receive_snapshot(&mut self, parcel: SnapshotTransfer) -> Result<(), String> {
+        let SnapshotTransfer {
             from,
             to,
             id,
@@ -200,9 +206,9 @@ impl World {
             let message = *message;
             self.input(k, Input::Snapshot(SnapshotInput::Staged(message)))?;
         }
-        let lies = !self.calm && self.rng.one_in(6);
+        let lies = !self.faults_stopped && self.rng.one_in(6);
         let at = self.now + self.rng.within(1, 10);
-        self.tell_sender(at, sent(from, to, id, staged && !lies));
+        self.report_to_sender(at, sent(from, to, id, staged && !lies));
         Ok(())
     }
 
@@ -225,15 +231,17 @@ impl World {
         };
         let mut flushed = content.flushed.clone();
         let bodies: Vec<_> = content.bodies.clone().into_iter().collect();
-        let kept = self.replicas[k].disk.keep_copies(made.id, &bodies);
+        let kept = self.replicas[k]
+            .disk
+            .store_snapshot_bodies(made.id, &bodies);
         let kept = match kept {
             Ok(kept) => kept,
             // The state is the old one; the process opens again with it.
-            Err(trouble) => return self.suffer(k, trouble),
+            Err(trouble) => return self.handle_disk_error(k, trouble),
         };
         for ((index, _), at) in bodies.iter().zip(kept) {
             let place = flushed.live.get_mut(index);
-            if let Some(place) = place.filter(|_| !self.planted.places_of_sender) {
+            if let Some(place) = place.filter(|_| !self.planted.keep_sender_locations) {
                 place.at = at;
             }
         }

@@ -10,10 +10,10 @@ use replica::node::{Committed, Input};
 use crate::actions::context_of;
 use crate::bodies::count_bodies;
 use crate::churn::slot_of;
-use crate::disk::Trouble;
+use crate::disk::DiskError;
 use crate::net::{Actor, Packet};
 use crate::real_log::{ENTRY_MAX, RealLog};
-use crate::replica::Place;
+use crate::replica::LiveEntry;
 use crate::serve::command_of;
 use crate::world::{TICK_STEP_MS, World};
 
@@ -37,13 +37,13 @@ impl World {
             self.input(k, Input::Tick)?;
         }
         self.flush(k)?;
-        self.keep_house(k)?;
+        self.maintain_log(k)?;
         self.read(k)?;
         self.apply(k)?;
         self.install(k)?;
         self.collect(k)?;
-        self.keep_state(k)?;
-        self.lead(k);
+        self.flush_state(k)?;
+        self.run_leader(k);
         self.flush_proposals(k);
         self.pump(k)
     }
@@ -51,8 +51,8 @@ impl World {
     /// A process begins on what its disk holds.
     pub fn start(&mut self, k: usize) -> Result<(), String> {
         let started = self.replicas[k].start(&self.knobs, &self.planted, &mut self.rng);
-        if let Err(trouble) = started {
-            return self.suffer(k, trouble);
+        if let Err(disk_error) = started {
+            return self.handle_disk_error(k, disk_error);
         }
         self.upgrade(k);
         #[cfg(feature = "planted-bugs")]
@@ -67,7 +67,7 @@ impl World {
         if replica.disk.queue.is_empty() || replica.hung_until > self.now {
             return Ok(());
         }
-        let slow = !self.calm && self.now < replica.slow_until;
+        let slow = !self.faults_stopped && self.now < replica.slow_until;
         let pause = if slow { replica.slow_by } else { 3 };
         if !self.rng.one_in(pause) {
             return Ok(());
@@ -79,7 +79,7 @@ impl World {
             let most = if lies { 1 } else { most };
             let durable = match self.replicas[k].disk.flush(most, lie) {
                 Ok(durable) => durable,
-                Err(trouble) => return self.suffer(k, trouble),
+                Err(disk_error) => return self.handle_disk_error(k, disk_error),
             };
             for (number, locations) in durable {
                 self.trace
@@ -87,34 +87,34 @@ impl World {
                 self.input(k, Input::Persisted { number, locations })?;
             }
         }
-        self.lose_patience(k);
+        self.restart_if_disk_stays_full(k);
         Ok(())
     }
 
     /// The disk failed a replica.
-    pub fn suffer(&mut self, k: usize, trouble: Trouble) -> Result<(), String> {
-        match trouble {
-            Trouble::Wrong(error) => Err(format!("replica {}: {error}", k + 1)),
-            Trouble::Power => {
+    pub fn handle_disk_error(&mut self, k: usize, disk_error: DiskError) -> Result<(), String> {
+        match disk_error {
+            DiskError::InvariantViolated(error) => Err(format!("replica {}: {error}", k + 1)),
+            DiskError::PowerLoss => {
                 self.kill(k, self.now + 10, true, false);
                 Ok(())
             }
-            Trouble::NoRoom => {
+            DiskError::NoRoom => {
                 self.kill(k, self.now + 10, false, false);
                 Ok(())
             }
-            Trouble::Failed(error) if self.condemned.contains(&k) => {
+            DiskError::Failed(error) if self.failing_disks.contains(&k) => {
                 self.note(|| format!("replica {} stops for good: {error}", k + 1));
                 self.kill(k, u64::MAX, false, false);
                 self.replicas[k].dead = true;
                 Ok(())
             }
-            Trouble::Failed(error) => Err(format!("replica {} stops: {error}", k + 1)),
+            DiskError::Failed(error) => Err(format!("replica {} stops: {error}", k + 1)),
         }
     }
 
     /// Now and then an idle log does its housework, and a replica tells of its room.
-    fn keep_house(&mut self, k: usize) -> Result<(), String> {
+    fn maintain_log(&mut self, k: usize) -> Result<(), String> {
         if self.replicas[k].disk.real.is_none() || !self.rng.one_in(15) {
             return Ok(());
         }
@@ -122,16 +122,16 @@ impl World {
         if replica.hung_until <= self.now {
             let places = replica.flushed.live.values();
             let mut live: BTreeSet<u64> = places.map(|place| place.at.segment).collect();
-            if self.planted.release_living {
+            if self.planted.release_live_segment {
                 live.pop_first();
             }
-            if let Err(trouble) = replica.disk.tidy_up(&live) {
-                return self.suffer(k, trouble);
+            if let Err(disk_error) = replica.disk.run_maintenance(&live) {
+                return self.handle_disk_error(k, disk_error);
             }
         }
         let replica = &mut self.replicas[k];
         let full = replica.disk.real.as_ref().is_some_and(RealLog::is_full);
-        let changed = std::mem::replace(&mut replica.told_full, full) != full;
+        let changed = std::mem::replace(&mut replica.reported_full, full) != full;
         if changed {
             self.note(|| format!("the disk of replica {} is full: {full}", k + 1));
         }
@@ -156,9 +156,9 @@ impl World {
             return Ok(());
         };
         if self.rng.one_in(6)
-            && let Err(trouble) = real.collect(now_ms)
+            && let Err(disk_error) = real.collect(now_ms)
         {
-            return self.suffer(k, trouble);
+            return self.handle_disk_error(k, disk_error);
         }
         if !self.rng.one_in(4) {
             return Ok(());
@@ -168,9 +168,15 @@ impl World {
             match place.filter(|place| place.at == it.from) {
                 Some(place) => place.at = it.to,
                 // It died while it was copied.
-                None if self.planted.move_blindly => {
-                    let octets = 1;
-                    replica.live.insert(it.index, Place { octets, at: it.to });
+                None if self.planted.move_dead_body => {
+                    let bytes = 1;
+                    replica.live.insert(
+                        it.index,
+                        LiveEntry {
+                            live_bytes: bytes,
+                            at: it.to,
+                        },
+                    );
                 }
                 None => {}
             }
@@ -188,7 +194,7 @@ impl World {
             Some(_) => hosting().count(),
             None => self.replicas.len(),
         };
-        let full = hosting().filter(|replica| replica.told_full).count();
+        let full = hosting().filter(|replica| replica.reported_full).count();
         replica::majority_full(count, full)
     }
 
@@ -200,7 +206,7 @@ impl World {
         let Some((id, wanted)) = self.replicas[k].fetching.pop_front() else {
             return Ok(());
         };
-        let fails = !self.calm && self.rng.chance(self.faults.fetch_fails);
+        let fails = !self.faults_stopped && self.rng.chance(self.faults.fetch_fails);
         let disk = &self.replicas[k].disk;
         let mut entries = Vec::new();
         for read in wanted.iter().take(if fails { 0 } else { usize::MAX }) {
@@ -238,7 +244,7 @@ impl World {
         let context = context_of(replica, entry)?;
         let facts = command_of(&self.commands, &context);
         if let Some(facts) = facts {
-            self.check_known(k, entry.index, facts)?;
+            self.check_command_supported(k, entry.index, facts)?;
         }
         let replica = &mut self.replicas[k];
         let (rows, mut events) = (&mut replica.rows, Vec::new());
@@ -253,7 +259,7 @@ impl World {
             self.replicas[k].members = members;
         }
         self.drift(k, entry.index);
-        let digested = self.verify(k, entry.index, &effects)?;
+        let digested = self.verify_digests(k, entry.index, &effects)?;
         self.trace
             .fold_all(&[k as u64, entry.index, effects.len() as u64]);
         let ticket = self.replicas[k].serving.by_index.remove(&entry.index);
@@ -267,18 +273,18 @@ impl World {
     }
 
     /// The state store writes itself down now and then, and tells the log what it needs no more.
-    fn keep_state(&mut self, k: usize) -> Result<(), String> {
+    fn flush_state(&mut self, k: usize) -> Result<(), String> {
         if !self.rng.one_in(self.knobs.flush_state_pause) {
             return Ok(());
         }
         let replica = &mut self.replicas[k];
-        let rows_stay = self.planted.applied_apart && self.rng.one_in(2);
+        let rows_stay = self.planted.applied_index_not_atomic && self.rng.one_in(2);
         replica.flushed.applied = replica.applied;
         if !rows_stay {
             replica.flushed.rows = replica.rows.clone();
             replica.flushed.live = replica.live.clone();
         }
-        if !self.planted.members_apart {
+        if !self.planted.members_not_atomic {
             replica.flushed.members = replica.members.clone();
         }
         let same = replica.rows == self.model.rows || self.planted.drift;
@@ -293,11 +299,11 @@ impl World {
         if let Some(real) = replica.disk.real.as_mut() {
             real.flushed(&replica.flushed.live, now_ms);
         }
-        self.bodies_are_whole(k, 2)?;
-        self.bounds_hold(k)?;
+        self.check_bodies(k, 2)?;
+        self.check_backlog_bound(k)?;
         let upto = self.replicas[k].applied;
-        let short = self.churn.is_some() && !self.calm && self.rng.one_in(3);
-        let over_budget = self.replicas[k].told_full || short;
+        let short = self.churn.is_some() && !self.faults_stopped && self.rng.one_in(3);
+        let over_budget = self.replicas[k].reported_full || short;
         self.input(k, Input::Truncate { upto, over_budget })
     }
 
@@ -315,8 +321,8 @@ impl World {
     }
 
     pub fn deliver(&mut self, packet: Packet) -> Result<(), String> {
-        if let Some(until) = self.stands_still(&packet) {
-            self.net.put(until, packet);
+        if let Some(until) = self.recipient_paused_until(&packet) {
+            self.net.schedule(until, packet);
             return Ok(());
         }
         match packet {
@@ -330,25 +336,25 @@ impl World {
                 let wall = self.replicas[from].wall(self.now);
                 let replica = &mut self.replicas[k];
                 let clock = replica.clock(self.now);
-                replica.walls.insert(message.from, (wall, clock));
+                replica.peer_wall_clocks.insert(message.from, (wall, clock));
                 self.input(k, Input::Step(message))
             }
             Packet::Full { from, to, full } => {
                 let peer = self.replicas[from].peer;
                 self.input(to, Input::PeerFull { peer, full })
             }
-            Packet::Order { to, order } => self.take_order(to, order),
+            Packet::Order { to, order } => self.handle_order(to, order),
             Packet::Report { node, term, report } => {
-                self.hear_report(node, term, report);
+                self.handle_report(node, term, report);
                 Ok(())
             }
-            Packet::Snapshot(parcel) => self.take_snapshot(parcel),
+            Packet::Snapshot(parcel) => self.receive_snapshot(parcel),
             Packet::SnapshotSent {
                 from,
                 to,
                 id,
                 staged,
-            } => self.hear_sent(from, to, id, staged),
+            } => self.handle_snapshot_outcome(from, to, id, staged),
             Packet::Ask {
                 from,
                 to,
@@ -357,7 +363,7 @@ impl World {
             } => {
                 self.note(|| format!("{from:?} asks {}: {call:?}", to + 1));
                 self.trace.fold_call(from, call, to as u64);
-                self.ask(from, to, call, ask);
+                self.handle_request(from, to, call, ask);
                 Ok(())
             }
             Packet::Answer { to, call, answer } => {
@@ -370,7 +376,7 @@ impl World {
                             leader_address,
                             ..Default::default()
                         };
-                        self.edge_hears(e, call, answer);
+                        self.handle_append_response(e, call, answer);
                     }
                     (Actor::Delivery(d), Answer::Settle(outcome, leader_address)) => {
                         let answer = v1::SettleAnswer {
@@ -378,22 +384,22 @@ impl World {
                             leader_address,
                             ..Default::default()
                         };
-                        self.settle_answered(d, call, &answer);
+                        self.handle_settle_response(d, call, &answer);
                     }
-                    (Actor::Person, Answer::Act(_) | Answer::Records(_)) => {}
+                    (Actor::Admin, Answer::Act(_) | Answer::Records(_)) => {}
                     (to, answer) => return Err(format!("{to:?} is answered {answer:?}")),
                 }
                 Ok(())
             }
             Packet::Topology { to, topology } => {
                 match to {
-                    Actor::Delivery(d) => self.hear_topology(d, topology),
-                    Actor::Edge(e) => self.edge_hears_topology(e, topology),
-                    Actor::Person => {}
+                    Actor::Delivery(d) => self.handle_topology(d, topology),
+                    Actor::Edge(e) => self.handle_edge_topology(e, topology),
+                    Actor::Admin => {}
                 }
                 Ok(())
             }
-            Packet::Frame { id, up } => self.take_frame(id, up),
+            Packet::Frame { id, up } => self.handle_frame(id, up),
             Packet::Broken { id, up } => {
                 self.notice_break(id, up);
                 Ok(())
@@ -418,13 +424,13 @@ impl World {
     }
 
     /// Every body that is referred to is where the replica knows it to be: at most `most` messages are looked at.
-    pub fn bodies_are_whole(&mut self, k: usize, most: usize) -> Result<(), String> {
+    pub fn check_bodies(&mut self, k: usize, most: usize) -> Result<(), String> {
         let replica = &mut self.replicas[k];
         if replica.group.is_none() {
             return Ok(());
         }
         let state = replica.rows.shard();
-        let referred: u64 = replica.live.values().map(|place| place.octets).sum();
+        let referred: u64 = replica.live.values().map(|place| place.live_bytes).sum();
         if referred != state.bytes + state.upload_bytes {
             return Err(format!(
                 "replica {} keeps {referred} octets of bodies, and {} live",
@@ -440,8 +446,8 @@ impl World {
                 let stored = place.and_then(|place| replica.disk.read(extent.index, place.at));
                 let from = extent.offset as usize;
                 let to = from + extent.length as usize;
-                let octets = stored.as_ref().and_then(|stored| stored.data.get(from..to));
-                body.extend_from_slice(octets.ok_or_else(|| {
+                let bytes = stored.as_ref().and_then(|stored| stored.data.get(from..to));
+                body.extend_from_slice(bytes.ok_or_else(|| {
                     format!(
                         "replica {} has not the body of {id} in entry {} ({place:?})",
                         k + 1,
@@ -453,7 +459,7 @@ impl World {
                 head: row.head,
                 content: row.digest,
             };
-            if body.len() as u64 != row.size || !wanted.is_of(&body) {
+            if body.len() as u64 != row.size || !wanted.matches(&body) {
                 return Err(format!("replica {} has another body for {id}", k + 1));
             }
             let sent = self.model.recipients.body(id);
@@ -465,7 +471,7 @@ impl World {
     }
 
     /// What a peer can make grow stays within its bound.
-    fn bounds_hold(&mut self, k: usize) -> Result<(), String> {
+    fn check_backlog_bound(&mut self, k: usize) -> Result<(), String> {
         let replica = &self.replicas[k];
         let Some(group) = replica.group.as_ref() else {
             return Ok(());

@@ -3,11 +3,11 @@
 
 use std::collections::VecDeque;
 
-use leader::{Outgoing, Routed, StreamId, Unreadable, item_id};
+use leader::{Outgoing, RouteAction, StreamId, UnreadableBody, item_id};
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
-use queue::{LeaseSessionId, Token};
+use queue::{LeaseSessionId, LeaseToken};
 
 use crate::net::{Actor, Packet};
 use crate::serve::{SHARD, opens_in_order};
@@ -28,15 +28,15 @@ pub struct Link {
     serial: u64,
     stream: StreamId,
     /// Credit that was given and is not used.
-    owed: u64,
+    unused_credit: u64,
 }
 
 /// Steps after which an end notices that its stream is broken, at most.
-const NOTICED_MAX: u64 = 120;
+const DETECTION_STEPS_MAX: u64 = 120;
 /// Calm steps after which nothing of the trouble before is on its way.
-const LOST_GRANTS_SHOW: u64 = 600;
+const FAULT_AFTERMATH_STEPS: u64 = 600;
 /// How many times the room that it has a node claims that lies.
-const LIE: u32 = 10;
+const CREDIT_INFLATION: u32 = 10;
 
 impl World {
     /// A delivery node's stream to a queue node; false: nobody answers there.
@@ -63,10 +63,10 @@ impl World {
         let link = Link {
             serial: node.leases.link_up(address, &mut node.leased),
             stream: id,
-            owed: 0,
+            unused_credit: 0,
         };
         node.links.insert(address.to_owned(), link);
-        self.send_up(d, address, Request::Hello(hello));
+        self.send_to_queue(d, address, Request::Hello(hello));
         self.tick_leases(d, Vec::new());
         true
     }
@@ -83,7 +83,7 @@ impl World {
             let known = |(address, link): (&String, &Link)| {
                 let k: usize = address.parse().unwrap_or_default();
                 let stream = replicas[k].serving.streams.get(link.stream);
-                stream.is_some_and(|stream| stream.credit_items >= link.owed)
+                stream.is_some_and(|stream| stream.credit_items >= link.unused_credit)
             };
             node.leases.ready() && node.links.iter().all(known)
         })
@@ -103,14 +103,14 @@ impl World {
         }
     }
 
-    pub fn send_up(&mut self, d: usize, address: &str, mut request: Request) {
-        let lies = !self.calm && self.rng.chance(self.faults.lying_credit);
+    pub fn send_to_queue(&mut self, d: usize, address: &str, mut request: Request) {
+        let lies = !self.faults_stopped && self.rng.chance(self.faults.inflated_credit);
         let Some(link) = self.deliveries[d].links.get_mut(address) else {
             return;
         };
         if let Request::Credit(credit) = &mut request {
-            credit.items *= if lies { LIE } else { 1 };
-            link.owed += u64::from(credit.items);
+            credit.items *= if lies { CREDIT_INFLATION } else { 1 };
+            link.unused_credit += u64::from(credit.items);
         }
         let id = link.stream;
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -120,7 +120,7 @@ impl World {
     }
 
     /// An event of a leader. The body of a handout may have to be read before; without it, it does not go out.
-    pub fn send_down(&mut self, k: usize, id: StreamId, outgoing: Outgoing) {
+    pub fn send_to_delivery(&mut self, k: usize, id: StreamId, outgoing: Outgoing) {
         let event = match outgoing {
             Outgoing::Event(event) => *event,
             Outgoing::Read {
@@ -132,14 +132,14 @@ impl World {
                 let Some(Event::Handout(mut handout)) = event.what else {
                     return;
                 };
-                let Some(body) = body.filter(|body| is_whole(&handout, body)) else {
+                let Some(body) = body.filter(|body| body_matches(&handout, body)) else {
                     let Some(item) = handout.item.as_ref().and_then(item_id) else {
                         return;
                     };
-                    let unreadable = Unreadable {
+                    let unreadable = UnreadableBody {
                         shard: event.shard,
                         item,
-                        token: Token(handout.token),
+                        token: LeaseToken(handout.token),
                         session: LeaseSessionId(handout.session),
                         id: handout_id,
                         reason: "the disk does not give it back".to_owned(),
@@ -169,7 +169,7 @@ impl World {
             return self.break_stream(id);
         }
         let packet = Packet::Frame { id, up };
-        self.net.carry(self.now, &mut self.rng, packet);
+        self.net.send_frame(self.now, &mut self.rng, packet);
     }
 
     /// What is on its way is lost, and nothing more arrives.
@@ -179,8 +179,8 @@ impl World {
         };
         stream.broken = true;
         for up in [true, false] {
-            let at = self.now + self.rng.within(1, NOTICED_MAX);
-            self.net.put(at, Packet::Broken { id, up });
+            let at = self.now + self.rng.within(1, DETECTION_STEPS_MAX);
+            self.net.schedule(at, Packet::Broken { id, up });
         }
     }
 
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    pub fn take_frame(&mut self, id: StreamId, up: bool) -> Result<(), String> {
+    pub fn handle_frame(&mut self, id: StreamId, up: bool) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return Ok(());
         };
@@ -202,11 +202,11 @@ impl World {
             if let Some(request) = stream.up.pop_front() {
                 self.note(|| format!("node {} hears {request:?} of {d}", k + 1));
                 self.trace.fold_request(id, &request);
-                self.take_request(k, id, request);
+                self.handle_lease_request(k, id, request);
             }
         } else if let Some(event) = stream.down.pop_front() {
             self.trace.fold_event(id, &event);
-            self.take_event(d, id, event)?;
+            self.handle_lease_event(d, id, event)?;
         }
         Ok(())
     }
@@ -231,19 +231,19 @@ impl World {
         }
     }
 
-    fn take_request(&mut self, k: usize, id: StreamId, request: Request) {
+    fn handle_lease_request(&mut self, k: usize, id: StreamId, request: Request) {
         let replica = &mut self.replicas[k];
         match &request {
             Request::Hello(hello) => return replica.serving.streams.connected(id, hello),
             // Under the first version requests have no order: one that came late would end the lease session of a later one,
             // and so it would where that one was opened under the first version.
-            Request::Open(_) if !opens_in_order(&replica.rows) && self.leading(k) => return,
+            Request::Open(_) if !opens_in_order(&replica.rows) && self.is_ready_leader(k) => return,
             _ => {}
         }
         let request = match self.replicas[k].serving.streams.route(id, request) {
-            Routed::Done => return,
-            Routed::Request(_, request) => request,
-            Routed::Hint(sessions, hint) => {
+            RouteAction::Done => return,
+            RouteAction::Request(_, request) => request,
+            RouteAction::Hint(sessions, hint) => {
                 for (_, session) in sessions {
                     self.with_leader(k, |leader, turn| leader.hint(session, &hint, turn.now));
                 }
@@ -258,15 +258,20 @@ impl World {
                 shard: SHARD,
                 what: Some(Event::NotLeader(not_leader)),
             };
-            self.send_down(k, id, Outgoing::Event(Box::new(event)));
+            self.send_to_delivery(k, id, Outgoing::Event(Box::new(event)));
         }
     }
 
-    fn take_event(&mut self, d: usize, id: StreamId, event: v1::LeaseEvent) -> Result<(), String> {
+    fn handle_lease_event(
+        &mut self,
+        d: usize,
+        id: StreamId,
+        event: v1::LeaseEvent,
+    ) -> Result<(), String> {
         let now = self.delivery_now(d);
         let long_calm = self
-            .calm_since
-            .is_some_and(|since| self.now > since + LOST_GRANTS_SHOW);
+            .healed_at
+            .is_some_and(|since| self.now > since + FAULT_AFTERMATH_STEPS);
         let node = &mut self.deliveries[d];
         // What a stream still said before it was given up is old.
         let Some(link) = node.links.values_mut().find(|link| link.stream == id) else {
@@ -275,16 +280,16 @@ impl World {
         let serial = link.serial;
         match &event.what {
             Some(Event::Handout(handout)) => {
-                link.owed = link.owed.saturating_sub(1);
-                self.model.recipients.hold_handout(handout)?;
-                if !is_whole(handout, &handout.body) {
+                link.unused_credit = link.unused_credit.saturating_sub(1);
+                self.model.recipients.check_handout(handout)?;
+                if !body_matches(handout, &handout.body) {
                     return Err(format!("handed out with another body: {handout:?}"));
                 }
             }
             Some(Event::Revoke(item)) => {
                 let item = lease::ItemId::from_wire(Some(item));
                 let held = item.and_then(|item| Some((item, node.leased.get(item)?.token)));
-                node.taken_back.extend(held);
+                node.revoked_grants.extend(held);
             }
             // A grant that got lost is noticed only after ten minutes.
             Some(Event::StillWorking(asked)) if long_calm => {
@@ -303,17 +308,18 @@ impl World {
         let node = &mut self.deliveries[d];
         let mut effects = Vec::new();
         let leased = &mut node.leased;
-        node.leases.event(serial, event, leased, now, &mut effects);
+        node.leases
+            .handle_event(serial, event, leased, now, &mut effects);
         self.tick_leases(d, effects);
         Ok(())
     }
 }
 
 /// What a node is given is what the edge sent.
-fn is_whole(handout: &v1::Handout, body: &[u8]) -> bool {
+fn body_matches(handout: &v1::Handout, body: &[u8]) -> bool {
     let message = handout.message.as_ref();
     message.is_some_and(|message| {
         let wanted = proto::body_digest(message);
-        message.size == body.len() as u64 && wanted.is_some_and(|wanted| wanted.is_of(body))
+        message.size == body.len() as u64 && wanted.is_some_and(|wanted| wanted.matches(body))
     })
 }

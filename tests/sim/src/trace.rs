@@ -5,7 +5,7 @@ use mail::Ulid;
 use prost::Message as _;
 use proto::v1;
 use proto::v1::lease_request::What as Request;
-use queue::{ItemId, Token};
+use queue::{ItemId, LeaseToken};
 use replica::node::Message;
 
 use crate::net::{Actor, Call};
@@ -95,7 +95,7 @@ impl Trace {
         match actor {
             Actor::Edge(e) => self.fold(e as u64),
             Actor::Delivery(d) => self.fold(100 + d as u64),
-            Actor::Person => self.fold(200),
+            Actor::Admin => self.fold(200),
         }
     }
 
@@ -104,7 +104,7 @@ impl Trace {
         self.fold_bytes(&id.to_bytes());
     }
 
-    fn fold_item(&mut self, item: ItemId, token: Token) {
+    fn fold_item(&mut self, item: ItemId, token: LeaseToken) {
         self.fold_id(item.message, u64::from(item.number) << 48 | token.0);
     }
 }

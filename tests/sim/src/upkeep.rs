@@ -9,27 +9,32 @@ use crate::world::World;
 impl World {
     /// A process starts, perhaps with a newer program. Its chance is apart from that of the run.
     pub fn upgrade(&mut self, k: usize) {
-        if self.calm || self.upgrades.one_in(2) {
-            self.replicas[k].knows = queue::version::NEWEST;
+        if self.faults_stopped || self.upgrades.one_in(2) {
+            self.replicas[k].supported_version = queue::version::NEWEST;
         }
     }
 
     /// A program that does not know a command halts; here that is a failure, for the leader should have known.
-    pub fn check_known(&self, k: usize, index: u64, facts: &LogEntry) -> Result<(), String> {
+    pub fn check_command_supported(
+        &self,
+        k: usize,
+        index: u64,
+        facts: &LogEntry,
+    ) -> Result<(), String> {
         let replica = &self.replicas[k];
-        if facts.command.since() <= replica.knows {
+        if facts.command.min_version() <= replica.supported_version {
             return Ok(());
         }
         Err(format!(
             "replica {} knows version {} and halts at entry {index}: {:?}",
             k + 1,
-            replica.knows,
+            replica.supported_version,
             facts.command
         ))
     }
 
     /// Digests what an entry wants digested, and holds it against the other replicas; where the next digest begins.
-    pub fn verify(
+    pub fn verify_digests(
         &mut self,
         k: usize,
         index: u64,
@@ -38,7 +43,7 @@ impl World {
         let replica = &mut self.replicas[k];
         let mut next = None;
         for effect in effects {
-            let Effect::DigestWanted { from, rows } = effect else {
+            let Effect::DigestRequested { from, rows } = effect else {
                 continue;
             };
             let found = replica::state::digest(&mut replica.rows, from, *rows);

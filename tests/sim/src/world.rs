@@ -35,22 +35,22 @@ const HEAL_STEPS: u64 = 600;
 /// Raft messages of this size carry one entry with mail at most.
 const SMALL_MESSAGE_BYTES: u64 = 400;
 /// Calm steps after which an edge has given up whatever it waits for: its two minutes for an append, and some more.
-const GIVE_UP_STEPS: u64 = 7500;
+const APPEND_TIMEOUT_STEPS: u64 = 7500;
 /// Calm steps, on the average, in which an entry is read, sent, written and answered where messages carry one entry each.
 const ENTRY_STEPS: u64 = 12;
 /// Calm steps in which everything must come to its end, even with one entry a message and one message at a time.
 const DRAIN_STEPS: u64 = 16_000;
 /// Calm steps for which the first item that is due may wait for a grant: many keepalives, each of which tells of room.
-const HEAD_WAITS_MAX: u64 = 1200;
+const DUE_ITEM_WAIT_MAX: u64 = 1200;
 /// What passes at the end in one leap: longer than finished ids and uploads are remembered.
-const LEAP: Duration = Duration::from_secs(45 * 60);
+const TIME_SKIP: Duration = Duration::from_secs(45 * 60);
 /// Calm steps after it in which what is outdated goes.
 const SWEEP_STEPS: u64 = 3000;
 /// Calm steps in which delivery nodes have lease sessions again, and their leader knows what they have room for.
 const CREDIT_STEPS: u64 = 2000;
 /// How far cluster time may be from true time: the tolerance of a leader, the usual offset of a wall clock, and some
 /// drift of a monotonic one.
-const TIME_OFF_MAX: u64 = 60_000 + 3_000 + 30_000;
+const CLOCK_ERROR_MAX_MS: u64 = 60_000 + 3_000 + 30_000;
 
 /// What a run came to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -100,10 +100,10 @@ pub struct World {
     /// Every command by its number: an entry's context is the number.
     pub commands: Vec<LogEntry>,
     pub proposals: Vec<Vec<replica::node::Proposal>>,
-    pub calm: bool,
+    pub faults_stopped: bool,
     /// Step of the heal.
-    pub calm_since: Option<u64>,
-    pub quiet: bool,
+    pub healed_at: Option<u64>,
+    pub no_new_mail: bool,
     pub faults: Faults,
     pub knobs: Knobs,
     pub planted: Planted,
@@ -111,10 +111,10 @@ pub struct World {
     /// Where monotonic clocks began; only differences matter.
     pub origin: Instant,
     /// Time that passed in leaps, steps.
-    pub leapt: u64,
+    pub skipped_steps: u64,
     /// Replicas whose disk fails, or whose clock lies: few enough that a majority is sound.
-    pub condemned: BTreeSet<usize>,
-    pub liar: Option<usize>,
+    pub failing_disks: BTreeSet<usize>,
+    pub skewed_replica: Option<usize>,
     /// How far all wall clocks are from true time, ms.
     pub wall_shift: i64,
     pub attempted: u64,
@@ -138,11 +138,11 @@ pub struct World {
 impl World {
     pub fn new(seed: u64, profile: Profile, planted: Planted, trace: bool) -> World {
         let mut rng = Rng::new(seed ^ (profile as u64) << 48);
-        let faults = Faults::of(profile, &mut rng);
+        let faults = Faults::for_profile(profile, &mut rng);
         let origin = Instant::now();
         let churn = (faults.churn > 0).then(|| Churn::new(seed, origin));
         let members = match &churn {
-            Some(_) => Churn::first(),
+            Some(_) => Churn::initial_members(),
             None => Membership {
                 voters: (1..=if seed % 4 == 3 { 5 } else { 3 }).collect(),
                 ..Membership::default()
@@ -154,7 +154,7 @@ impl World {
             peers.resize(churn::NODES as usize, 0);
         }
         let count = peers.len();
-        let knobs = Knobs::draw(&mut rng, &faults);
+        let knobs = Knobs::random(&mut rng, &faults);
         let replicas = peers.into_iter();
         let mut replicas: Vec<_> = replicas
             .map(|peer| Replica::new(peer, &members, &faults, &mut rng))
@@ -169,7 +169,7 @@ impl World {
         let mut mixed = 0;
         for replica in &mut replicas {
             if faults.versions && !seed.is_multiple_of(3) && upgrades.one_in(2) {
-                replica.knows = old;
+                replica.supported_version = old;
                 mixed += 1;
             }
         }
@@ -187,9 +187,9 @@ impl World {
             model: Model::default(),
             commands: Vec::new(),
             proposals: (0..count).map(|_| Vec::new()).collect(),
-            calm: false,
-            calm_since: None,
-            quiet: false,
+            faults_stopped: false,
+            healed_at: None,
+            no_new_mail: false,
             faults,
             churn,
             streams: BTreeMap::new(),
@@ -199,10 +199,10 @@ impl World {
             planted,
             trace: Trace::new(seed, trace),
             origin,
-            leapt: 0,
+            skipped_steps: 0,
             wall_shift: 0,
-            condemned: BTreeSet::new(),
-            liar: None,
+            failing_disks: BTreeSet::new(),
+            skewed_replica: None,
             attempted: 0,
             upgrades,
             mixed,
@@ -224,7 +224,7 @@ impl World {
     }
 
     fn outcome(&self) -> Outcome {
-        use crate::duplicates::Window::*;
+        use crate::duplicates::DuplicateCause::*;
         let of = |window| {
             let duplicates = &self.model.deliveries.duplicates;
             duplicates.get(&window).copied().unwrap_or(0)
@@ -237,7 +237,7 @@ impl World {
             committed: self.model.committed(),
             grants: self.model.grants,
             expired: self.model.expired,
-            duplicates: [of(DiedPastDot), of(LostJournal), of(SessionRanOut)],
+            duplicates: [of(DiedPastDot), of(LostJournal), of(SessionExpired)],
             copied: self.replicas.iter().map(copied).sum(),
             recycled: self.replicas.iter().map(recycled).sum(),
             dead: self.replicas.iter().filter(|replica| replica.dead).count() as u64,
@@ -256,7 +256,7 @@ impl World {
         self.note(|| "heal".into());
         self.heal();
         let (committed, acked) = (self.model.committed(), self.model.acked.len());
-        let behind = self.behind();
+        let behind = self.max_voter_lag();
         let takes_mail =
             |world: &World| world.model.committed() > committed && world.model.acked.len() > acked;
         self.steps(HEAL_STEPS)?;
@@ -270,12 +270,12 @@ impl World {
         if !takes_mail(self) {
             return Err(format!(
                 "nothing is acknowledged after the network healed{}",
-                self.standings()
+                self.describe_replicas()
             ));
         }
         self.note(|| "quiesce".into());
-        self.quiet = true;
-        self.until(GIVE_UP_STEPS, "edges still wait", |world| {
+        self.no_new_mail = true;
+        self.until(APPEND_TIMEOUT_STEPS, "edges still wait", |world| {
             world.edges.iter().all(Edge::is_idle)
         })?;
         self.note(|| "settle".into());
@@ -286,55 +286,55 @@ impl World {
         .map_err(|error| format!("{error}\n    {}", self.model.first_undelivered()))?;
         // A learner whose log is no faster than the mail gets there only when there is no more of it.
         self.converge()?;
-        self.come_to_one_end()?;
+        self.check_replicas_converge()?;
         self.note(|| "leap".into());
-        self.leap();
+        self.skip_time();
         self.until(SWEEP_STEPS, "something outlasts its time", |world| {
-            world.model.left_behind(world.deliveries.len()).is_none()
+            world.model.find_leak(world.deliveries.len()).is_none()
         })
-        .map_err(|error| format!("{error}: {:?}", self.model.left_behind(2)))?;
-        self.come_to_one_end()?;
+        .map_err(|error| format!("{error}: {:?}", self.model.find_leak(2)))?;
+        self.check_replicas_converge()?;
         self.until(
             CREDIT_STEPS,
             "a leader has forgotten credit that a delivery node gave",
             World::credit_is_known,
         )?;
         self.fold_rows();
-        self.model.account()
+        self.model.check_no_message_lost()
     }
 
     /// All faults end; disks that failed stay dead.
     fn heal(&mut self) {
-        self.calm = true;
-        self.calm_since = Some(self.now);
+        self.faults_stopped = true;
+        self.healed_at = Some(self.now);
         self.net.heal();
         for k in 0..self.replicas.len() {
-            self.unfill(k);
+            self.free_disk_space(k);
             let replica = &mut self.replicas[k];
             (replica.hung_until, replica.slow_until) = (0, 0);
             replica.paused_until = replica.paused_until.min(self.now);
             replica.down_until = replica.down_until.min(self.now + 60);
             // The rolling upgrade comes to its end.
-            replica.knows = queue::version::NEWEST;
+            replica.supported_version = queue::version::NEWEST;
         }
         for delivery in &mut self.deliveries {
-            delivery.calm_down(self.now);
+            delivery.clear_faults(self.now);
         }
     }
 
     /// All clocks go on at once, as if nobody had asked anything for a long time.
-    fn leap(&mut self) {
-        self.leapt += LEAP.as_millis() as u64 / STEP_MS;
+    fn skip_time(&mut self) {
+        self.skipped_steps += TIME_SKIP.as_millis() as u64 / STEP_MS;
         for replica in &mut self.replicas {
-            replica.leapt = self.leapt;
+            replica.skipped_steps = self.skipped_steps;
         }
         for delivery in &mut self.deliveries {
-            delivery.leapt = self.leapt;
+            delivery.skipped_steps = self.skipped_steps;
         }
     }
 
     /// Every replica that lives comes to the same rows.
-    fn come_to_one_end(&mut self) -> Result<(), String> {
+    fn check_replicas_converge(&mut self) -> Result<(), String> {
         self.until(DRAIN_STEPS, "replicas stay behind", |world| {
             let end = world.model.applied();
             let replicas = world.replicas.iter();
@@ -348,7 +348,7 @@ impl World {
             if self.replicas[k].rows != self.model.rows && !self.planted.drift {
                 return Err(format!("the rows of replica {} differ", k + 1));
             }
-            self.bodies_are_whole(k, usize::MAX)?;
+            self.check_bodies(k, usize::MAX)?;
         }
         Ok(())
     }
@@ -364,16 +364,16 @@ impl World {
                 return Ok(());
             }
             self.steps(20)?;
-            self.head_moves()?;
+            self.check_due_item_progress()?;
         }
         Err(format!(
             "{what} after {most} calm steps{}",
-            self.standings()
+            self.describe_replicas()
         ))
     }
 
     /// Entries that a voter lacks which another has: a new leader commits nothing of its own before a majority has them.
-    fn behind(&self) -> u64 {
+    fn max_voter_lag(&self) -> u64 {
         let voters = self.model.latest_voters();
         let votes = |it: &&Replica| self.churn.is_none() || voters.contains(&it.peer);
         let voters = self.replicas.iter().filter(votes);
@@ -395,7 +395,7 @@ impl World {
     }
 
     /// Where each replica stands, a line each, and how much at once they may send.
-    fn standings(&self) -> String {
+    fn describe_replicas(&self) -> String {
         let groups = self
             .replicas
             .iter()
@@ -407,7 +407,7 @@ impl World {
     }
 
     /// What is due is granted within a bound, once nothing goes wrong.
-    fn head_moves(&mut self) -> Result<(), String> {
+    fn check_due_item_progress(&mut self) -> Result<(), String> {
         let time = self.model.rows.shard().time;
         let first = self.model.rows.due().range(None, 1).pop();
         let first = first.filter(|(key, _)| key.due <= time);
@@ -418,7 +418,7 @@ impl World {
         match self.head {
             Some((item, since, expired)) if item == key.item => {
                 // Each expiry takes an entry, and lease sessions and grants wait behind them in the log.
-                let most = HEAD_WAITS_MAX + self.entry_steps(self.model.expired - expired);
+                let most = DUE_ITEM_WAIT_MAX + self.entry_steps(self.model.expired - expired);
                 if self.now - since > most {
                     return Err(format!(
                         "{item:?} is due, and not granted for {most} calm steps"
@@ -433,19 +433,20 @@ impl World {
     pub fn steps(&mut self, count: u64) -> Result<(), String> {
         for _ in 0..count {
             self.now += 1;
-            let true_ms = EPOCH_MS + (self.now + self.leapt) * STEP_MS;
-            self.model.latest_clock = true_ms + TIME_OFF_MAX + self.leapt * STEP_MS / 40;
-            if !self.calm {
-                self.disturb();
+            let true_ms = EPOCH_MS + (self.now + self.skipped_steps) * STEP_MS;
+            self.model.latest_clock =
+                true_ms + CLOCK_ERROR_MAX_MS + self.skipped_steps * STEP_MS / 40;
+            if !self.faults_stopped {
+                self.inject_faults();
             }
             self.churn()?;
             for k in 0..self.replicas.len() {
                 self.step_replica(k)?;
             }
-            self.edges_act();
-            self.look_at_held();
+            self.step_edges();
+            self.hold_or_release_items();
             self.write_records();
-            self.deliveries_act()?;
+            self.step_delivery_nodes()?;
             while let Some(packet) = self.net.receive(self.now) {
                 self.deliver(packet)?;
             }

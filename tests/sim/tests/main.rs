@@ -4,25 +4,25 @@
 mod gate;
 mod scenarios;
 
-use sim::{Planted, Profile, number_from, run, run_all};
+use sim::{Planted, Profile, env_number, run, run_all};
 
 /// Seeds of a usual run: below a hundred, a vote that is not waited for stays unnoticed.
 const SEEDS: u64 = 128;
 
 /// `SEED=n`: one seed with its trace. `SEEDS=n`, `FROM=n`: so many. `PROFILE=name`: only that profile.
-fn holds(profile: Profile) {
+fn check_profile(profile: Profile) {
     let wanted = std::env::var("PROFILE").ok();
     if wanted.is_some_and(|wanted| wanted != profile.name()) {
         return;
     }
-    if let Some(seed) = number_from("SEED") {
+    if let Some(seed) = env_number("SEED") {
         let outcome = run(seed, profile, Planted::default(), true);
         println!("{} seed {seed}: {outcome:?}", profile.name());
         outcome.expect("this seed fails");
         return;
     }
-    let seeds = number_from("SEEDS").unwrap_or(SEEDS);
-    let batch = run_all(profile, number_from("FROM").unwrap_or(1), seeds);
+    let seeds = env_number("SEEDS").unwrap_or(SEEDS);
+    let batch = run_all(profile, env_number("FROM").unwrap_or(1), seeds);
     println!("{batch}");
     let failed = batch.failures.len();
     assert_eq!(failed, 0, "{failed} of {seeds} seeds fail");
@@ -38,52 +38,52 @@ fn holds(profile: Profile) {
 
 #[test]
 fn mixed() {
-    holds(Profile::Mixed);
+    check_profile(Profile::Mixed);
 }
 
 #[test]
 fn calm() {
-    holds(Profile::Calm);
+    check_profile(Profile::Calm);
 }
 
 #[test]
 fn crashes() {
-    holds(Profile::Crashes);
+    check_profile(Profile::Crashes);
 }
 
 #[test]
 fn network() {
-    holds(Profile::Network);
+    check_profile(Profile::Network);
 }
 
 #[test]
 fn disk() {
-    holds(Profile::Disk);
+    check_profile(Profile::Disk);
 }
 
 #[test]
 fn clocks() {
-    holds(Profile::Clocks);
+    check_profile(Profile::Clocks);
 }
 
 #[test]
 fn collect() {
-    holds(Profile::Collect);
+    check_profile(Profile::Collect);
 }
 
 #[test]
 fn clients() {
-    holds(Profile::Clients);
+    check_profile(Profile::Clients);
 }
 
 #[test]
 fn versions() {
-    holds(Profile::Versions);
+    check_profile(Profile::Versions);
 }
 
 #[test]
 fn churn() {
-    holds(Profile::Churn);
+    check_profile(Profile::Churn);
 }
 
 #[test]

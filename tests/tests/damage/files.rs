@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use harness::process::damage::{
-    FLUSHED, HURT, PATIENCE, STAYS_AWAY, Start, all_files, deliver, others_serve, start, stop,
-    stopped,
+    DAMAGED_NODE, FLUSH_WAIT, REFUSAL_PHRASES, StartOutcome, WAIT_TIMEOUT, all_files, deliver,
+    fill_and_stop, start, stop, wait_for_healthy_nodes,
 };
-use harness::process::records::flip;
+use harness::process::records::flip_bit;
 use harness::process::{Client, Cluster, Load, Sink};
 use harness::queue;
 use proto::client::{AppendResult, QueueClient};
@@ -18,9 +18,9 @@ use proto::v1::append_request::What;
 use proto::v1::{self, AdminAction, ItemFilter};
 
 /// Between two looks.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Nodes say all that there is to say of themselves within this after a start.
-const AT_REST: Duration = Duration::from_secs(3);
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// What a queue node has in its data directory. LOCK is empty, and what counts is who holds it.
 const FILES: [&str; 7] = [
     "IDENTITY",
@@ -34,29 +34,29 @@ const FILES: [&str; 7] = [
 /// Domain of mail that fills the metadata and is never delivered.
 const BALLAST: &str = "ballast.test";
 /// Appends of it at a time.
-const AT_ONCE: usize = 16;
+const CONCURRENT_APPENDS: usize = 16;
 /// Recipients of such a message: seven items with as many as one may have. As much as an edge may say of one message.
 const ITEMS: usize = 7;
-const OF_ITEM: usize = 100;
+const RECIPIENTS_PER_ITEM: usize = 100;
 
 async fn some_mail(sink: &Sink) -> (Cluster, Client) {
     let load = Load::new(20, &["d0.test"]);
-    stopped(sink, "4MiB", load).await.unwrap()
+    fill_and_stop(sink, "4MiB", load).await.unwrap()
 }
 
-async fn until_it_reads(file: &Path, wanted: &[u8]) {
-    let until = Instant::now() + PATIENCE;
+async fn wait_for_content(file: &Path, wanted: &[u8]) {
+    let until = Instant::now() + WAIT_TIMEOUT;
     while std::fs::read(file).unwrap() != wanted {
         assert!(Instant::now() < until, "{}", file.display());
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// What a file holds when nothing has changed it for a while.
-async fn at_rest(file: &Path) -> Vec<u8> {
+async fn read_when_stable(file: &Path) -> Vec<u8> {
     let (mut read, mut since) = (std::fs::read(file).unwrap(), Instant::now());
-    while since.elapsed() < AT_REST {
-        tokio::time::sleep(LOOK).await;
+    while since.elapsed() < QUIET_PERIOD {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let now = std::fs::read(file).unwrap();
         if now != read {
             (read, since) = (now, Instant::now());
@@ -68,10 +68,10 @@ async fn at_rest(file: &Path) -> Vec<u8> {
 /// IDENTITY is in `damage`. What rots in `snap-in` while a snapshot is received is told by a checksum each time that it is
 /// read (unit tests `snapshot`); that takes seconds, which no test hits from outside, and no start believes any of it.
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_9_one_byte_in_the_files_beside_log_and_metadata_is_mended_or_keeps_the_node_away() {
+async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     let sink = Sink::start().await.unwrap();
     let (mut cluster, client) = some_mail(&sink).await;
-    let data = cluster.data(HURT);
+    let data = cluster.data(DAMAGED_NODE);
     let names = std::fs::read_dir(&data).unwrap().map(|entry| {
         let name = entry.unwrap().file_name();
         name.into_string().unwrap()
@@ -83,25 +83,25 @@ async fn trap_9_one_byte_in_the_files_beside_log_and_metadata_is_mended_or_keeps
 
     // Who the other nodes are: the control group's leader says it again. In the checksum, in the middle, at the end.
     let nodes = data.join("NODES");
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
-    let whole = at_rest(&nodes).await;
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    let whole = read_when_stable(&nodes).await;
     stop(&mut cluster).await.unwrap();
     for at in [0, whole.len() / 2, whole.len() - 1] {
-        flip(&nodes, at).unwrap();
-        assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
-        until_it_reads(&nodes, &whole).await;
+        flip_bit(&nodes, at).unwrap();
+        assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+        wait_for_content(&nodes, &whole).await;
         stop(&mut cluster).await.unwrap();
     }
 
     // Mail does not depend on the history. Its crates test what damage does to events.
     for file in all_files(&data.join("history")).unwrap().into_keys() {
-        let octets = std::fs::metadata(&file).unwrap().len() as usize;
-        if octets > 0 {
-            flip(&file, octets / 2).unwrap();
+        let bytes = std::fs::metadata(&file).unwrap().len() as usize;
+        if bytes > 0 {
+            flip_bit(&file, bytes / 2).unwrap();
         }
     }
-    flip(&data.join("history-start"), 0).unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
+    flip_bit(&data.join("history-start"), 0).unwrap();
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     stop(&mut cluster).await.unwrap();
 
     // What nobody reads: a file that was being replaced when a process died, a snapshot that was never installed, the room
@@ -117,8 +117,8 @@ async fn trap_9_one_byte_in_the_files_beside_log_and_metadata_is_mended_or_keeps
         let name = path.file_name().unwrap().to_string_lossy();
         name.starts_with("spare-")
     };
-    flip(log.keys().find(is_spare).unwrap(), 5_000).unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
+    flip_bit(log.keys().find(is_spare).unwrap(), 5_000).unwrap();
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     assert!(!staged.exists(), "none outlives a start");
     stop(&mut cluster).await.unwrap();
 
@@ -126,16 +126,19 @@ async fn trap_9_one_byte_in_the_files_beside_log_and_metadata_is_mended_or_keeps
     let aside = data.join("QUARANTINED");
     let reason = "this replica's rows differ from those of nodes [1, 3]: start a node with a new node id in its place";
     std::fs::write(&aside, reason).unwrap();
-    flip(&aside, 10).unwrap();
-    let Start::Refused(said) = start(&mut cluster).await.unwrap() else {
+    flip_bit(&aside, 10).unwrap();
+    let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() else {
         panic!("it was put aside");
     };
-    let told = ["QUARANTINED says", "was put aside", "new node id"];
-    assert!(told.iter().all(|text| said.contains(text)), "{said}");
+    let has_advice = ["QUARANTINED says", "was put aside", "new node id"];
+    assert!(
+        has_advice.iter().all(|text| output.contains(text)),
+        "{output}"
+    );
     assert!(aside.exists());
-    others_serve(&mut cluster).await.unwrap();
+    wait_for_healthy_nodes(&mut cluster).await.unwrap();
     std::fs::remove_file(&aside).unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     deliver(&mut cluster, &[&client], &sink).await.unwrap();
 }
 
@@ -164,7 +167,7 @@ async fn append_ballast(client: &QueueClient) {
     };
     let item = |item: usize| v1::ItemFacts {
         destination: BALLAST.to_owned(),
-        recipients: (item * OF_ITEM..(item + 1) * OF_ITEM)
+        recipients: (item * RECIPIENTS_PER_ITEM..(item + 1) * RECIPIENTS_PER_ITEM)
             .map(recipient)
             .collect(),
         ..Default::default()
@@ -179,13 +182,13 @@ async fn append_ballast(client: &QueueClient) {
 
 /// Appends until a journal is sealed, which fjall does after 64 MB.
 async fn seal_a_journal(client: &QueueClient, data: &Path) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     let mut count = 0;
     while journals(data).len() < 2 {
         assert!(Instant::now() < until, "{count} messages fill no journal");
-        let appends = (0..AT_ONCE).map(|_| append_ballast(client));
+        let appends = (0..CONCURRENT_APPENDS).map(|_| append_ballast(client));
         futures::future::join_all(appends).await;
-        count += AT_ONCE;
+        count += CONCURRENT_APPENDS;
     }
     println!("{count} messages until a journal was sealed");
 }
@@ -193,40 +196,40 @@ async fn seal_a_journal(client: &QueueClient, data: &Path) {
 /// A journal stays after it is sealed until the last table has what is in it, and all of it was synced: so any damage in it
 /// is a loss, that of its last batch too. fjall would leave out the batch, and all that follow it.
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_9_one_byte_in_a_sealed_journal_of_the_metadata_keeps_the_node_away() {
+async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
     let sink = Sink::start().await.unwrap();
     let (mut cluster, client) = some_mail(&sink).await;
     let appender = cluster.appender().unwrap();
     appender.ready(Duration::from_secs(10)).await.unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
-    let data = cluster.data(HURT);
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    let data = cluster.data(DAMAGED_NODE);
     seal_a_journal(&appender, &data).await;
-    tokio::time::sleep(FLUSHED).await;
+    tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
     let journals = journals(&data);
     assert!(journals.len() >= 2, "{journals:?}");
     let sealed = &journals[0];
-    let octets = std::fs::read(sealed).unwrap();
-    let end = octets.iter().rposition(|octet| *octet != 0).unwrap();
+    let bytes = std::fs::read(sealed).unwrap();
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     // In the first batch, in the middle, in the last one.
     for at in [40, end / 2, end - 20] {
         let before = all_files(&data).unwrap();
-        flip(sealed, at).unwrap();
-        let Start::Refused(said) = start(&mut cluster).await.unwrap() else {
+        flip_bit(sealed, at).unwrap();
+        let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() else {
             panic!("octet {at} of {end} is not missed");
         };
-        println!("octet {at} of {end}: {said}");
+        println!("octet {at} of {end}: {output}");
         let name = sealed.file_name().unwrap().to_string_lossy();
-        let told = STAYS_AWAY.iter().all(|text| said.contains(text));
-        assert!(told && said.contains(&*name), "{said}");
-        assert!(said.contains("is damaged, and was durable"), "{said}");
+        let has_advice = REFUSAL_PHRASES.iter().all(|text| output.contains(text));
+        assert!(has_advice && output.contains(&*name), "{output}");
+        assert!(output.contains("is damaged, and was durable"), "{output}");
         assert_eq!(all_files(&data).unwrap(), before, "nothing is deleted");
-        flip(sealed, at).unwrap();
-        assert!(std::fs::read(sealed).unwrap() == octets, "nothing changed");
-        others_serve(&mut cluster).await.unwrap();
+        flip_bit(sealed, at).unwrap();
+        assert!(std::fs::read(sealed).unwrap() == bytes, "nothing changed");
+        wait_for_healthy_nodes(&mut cluster).await.unwrap();
         append_ballast(&appender).await;
     }
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let ballast = ItemFilter {

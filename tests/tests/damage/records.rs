@@ -9,26 +9,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use harness::process::damage::{
-    FLUSHED, HURT, PATIENCE, STAYS_AWAY, Start, all_files, copy_all, deliver, others_serve, said,
-    start, stop, stopped, until_mended,
+    DAMAGED_NODE, FLUSH_WAIT, REFUSAL_PHRASES, StartOutcome, WAIT_TIMEOUT, all_files, copy_all,
+    deliver, fill_and_stop, log_tail, start, stop, wait_for_healthy_nodes, wait_until_repaired,
 };
-use harness::process::records::{HEADER, Record, flip, records};
+use harness::process::records::{HEADER_BYTES, Record, flip_bit, records};
 use harness::process::{Client, Cluster, Load, Sink, Spec, size};
 
-async fn parked(sink: &Sink) -> (Cluster, Client) {
+async fn cluster_with_queued_mail(sink: &Sink) -> (Cluster, Client) {
     let load = Load {
-        octets: (3_000, 9_000),
+        size_range: (3_000, 9_000),
         ..Load::new(size(320, 2_000), &["d0.test"])
     };
     // Small segments: two of them, so that one begins with STATE records.
-    stopped(sink, "1MiB", load).await.unwrap()
+    fill_and_stop(sink, "1MiB", load).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_9_one_byte_in_each_kind_of_record_and_file_loses_nothing_and_stops_nobody_else() {
+async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
     let sink = Sink::start().await.unwrap();
-    let (mut cluster, client) = parked(&sink).await;
-    let data = cluster.data(HURT);
+    let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
+    let data = cluster.data(DAMAGED_NODE);
     // All kinds but RELOCATED_BODY, which a log without damage has none of. 4, 5 and 8 no program ever wrote: this fails when it
     // meets one.
     let all = records(&data).unwrap();
@@ -94,24 +94,24 @@ async fn trap_9_one_byte_in_each_kind_of_record_and_file_loses_nothing_and_stops
             format!("metadata {kind}: {}", path.display()),
             path,
             at,
-            &STAYS_AWAY,
+            &REFUSAL_PHRASES,
         ));
     }
     let kept = data.with_extension("kept");
     copy_all(&data.join("meta"), &kept).unwrap();
     for (what, file, at, text) in cases {
         let before = all_files(&data).unwrap();
-        flip(&file, at).unwrap();
+        flip_bit(&file, at).unwrap();
         let started = start(&mut cluster).await.unwrap();
         println!("{what}: {started:?}");
         match started {
-            Start::Refused(said) => {
-                let always = STAYS_AWAY.iter().filter(|_| what != "IDENTITY");
-                let told = text.iter().chain(always).all(|t| said.contains(t));
-                assert!(told, "{what}: {said}");
+            StartOutcome::Refused(said) => {
+                let always = REFUSAL_PHRASES.iter().filter(|_| what != "IDENTITY");
+                let has_advice = text.iter().chain(always).all(|t| said.contains(t));
+                assert!(has_advice, "{what}: {said}");
             }
             // Some of the metadata store's bytes say nothing, or only what it can do without.
-            Start::Ready => {
+            StartOutcome::Ready => {
                 assert!(what.starts_with("metadata"), "{what}");
                 stop(&mut cluster).await.unwrap();
             }
@@ -135,9 +135,9 @@ async fn trap_9_one_byte_in_each_kind_of_record_and_file_loses_nothing_and_stops
                 std::fs::remove_dir_all(data.join("meta")).unwrap();
                 copy_all(&kept, &data.join("meta")).unwrap();
             }
-            false => flip(&file, at).unwrap(),
+            false => flip_bit(&file, at).unwrap(),
         }
-        others_serve(&mut cluster).await.unwrap();
+        wait_for_healthy_nodes(&mut cluster).await.unwrap();
     }
     // The others took mail all the while.
     let more = Load {
@@ -145,25 +145,24 @@ async fn trap_9_one_byte_in_each_kind_of_record_and_file_loses_nothing_and_stops
         ..Load::new(20, &["d0.test"])
     };
     let mut meanwhile = Client::start(&cluster.edges, more);
-    meanwhile.done(PATIENCE).await.unwrap();
+    meanwhile.wait_until_done(WAIT_TIMEOUT).await.unwrap();
 
     // Octets behind a batch say nothing; damaged bodies come from another replica.
-    let gap = all
-        .iter()
-        .zip(all.iter().skip(1))
-        .find(|(a, b)| a.kind == 9 && a.file == b.file && b.offset > a.offset + HEADER + a.payload);
-    flip(&gap.unwrap().0.file, gap.unwrap().1.offset - 1).unwrap();
+    let gap = all.iter().zip(all.iter().skip(1)).find(|(a, b)| {
+        a.kind == 9 && a.file == b.file && b.offset > a.offset + HEADER_BYTES + a.payload
+    });
+    flip_bit(&gap.unwrap().0.file, gap.unwrap().1.offset - 1).unwrap();
     let bodies: Vec<&Record> = all.iter().filter(|r| body(r)).take(5).collect();
     for body in &bodies {
-        flip(&body.file, body.in_body()).unwrap();
+        flip_bit(&body.file, body.body_offset()).unwrap();
     }
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let bodies: BTreeSet<_> = bodies.into_iter().map(Record::entry).collect();
-    until_mended(&mut cluster, 0, &bodies).await.unwrap();
+    wait_until_repaired(&mut cluster, 0, &bodies).await.unwrap();
     // The references are durable by now; from here on it needs nobody's help for them.
-    tokio::time::sleep(FLUSHED).await;
+    tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     deliver(&mut cluster, &[&client, &meanwhile], &sink)
         .await
         .unwrap();
@@ -172,21 +171,21 @@ async fn trap_9_one_byte_in_each_kind_of_record_and_file_loses_nothing_and_stops
 /// A hand, or a file system check, removed a segment of the log. While a group's log still needs entries of it, the node stays
 /// away with a text; when none does, the mail that lives in it is missed at the start and comes from the other replicas.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_segment_file_that_somebody_deleted_is_missed_and_nothing_is_lost() {
+async fn deleted_segment_is_detected_and_no_mail_is_lost() {
     let sink = Sink::start().await.unwrap();
-    let (mut cluster, client) = parked(&sink).await;
+    let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
     // More segments, of which the last ones say that the first is truncated.
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let more = Load {
         first: 1_000_000,
-        octets: (3_000, 9_000),
+        size_range: (3_000, 9_000),
         ..Load::new(size(600, 2_000), &["d0.test"])
     };
     let mut second = Client::start(&cluster.edges, more);
-    second.done(PATIENCE).await.unwrap();
-    tokio::time::sleep(FLUSHED).await;
+    second.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
-    let all = records(&cluster.data(HURT)).unwrap();
+    let all = records(&cluster.data(DAMAGED_NODE)).unwrap();
     let oldest = all[0].file.clone();
     let bodies = all.iter().filter(|r| r.file == oldest && r.kind == 1);
     let bodies = bodies.filter(|r| r.payload > 3_000);
@@ -198,7 +197,7 @@ async fn a_segment_file_that_somebody_deleted_is_missed_and_nothing_is_lost() {
         oldest.display()
     );
     std::fs::remove_file(&oldest).unwrap();
-    if let Start::Refused(said) = start(&mut cluster).await.unwrap() {
+    if let StartOutcome::Refused(said) = start(&mut cluster).await.unwrap() {
         assert!(
             said.contains("are missing") && said.contains("add a new node id"),
             "{said}"
@@ -209,14 +208,14 @@ async fn a_segment_file_that_somebody_deleted_is_missed_and_nothing_is_lost() {
     }
     let missing = "a segment of the log is missing";
     // It may have said much since.
-    let all_said = cluster.all_said(HURT).unwrap();
-    assert!(all_said.contains(missing), "{}", said(&mut cluster));
-    until_mended(&mut cluster, 0, &bodies).await.unwrap();
-    tokio::time::sleep(FLUSHED).await;
+    let full_log = cluster.full_log(DAMAGED_NODE).unwrap();
+    assert!(full_log.contains(missing), "{}", log_tail(&mut cluster));
+    wait_until_repaired(&mut cluster, 0, &bodies).await.unwrap();
+    tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
     // Whole again.
-    assert_eq!(start(&mut cluster).await.unwrap(), Start::Ready);
-    assert!(!said(&mut cluster).contains(missing));
+    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    assert!(!log_tail(&mut cluster).contains(missing));
     deliver(&mut cluster, &[&client, &second], &sink)
         .await
         .unwrap();
@@ -225,19 +224,22 @@ async fn a_segment_file_that_somebody_deleted_is_missed_and_nothing_is_lost() {
 /// Its supervisor put an empty volume under the log: whoever remembers no vote must not vote (rabbit#12366,
 /// restate#2415).
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_14_a_node_that_kept_its_name_and_lost_its_log_stays_away() {
+async fn trap_14_node_with_identity_but_no_log_refuses_to_start() {
     let mut spec = Spec::full(&[("d0.test", 1)]);
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
-    cluster.kill(HURT).unwrap();
-    let data = cluster.data(HURT);
+    cluster.kill(DAMAGED_NODE).unwrap();
+    let data = cluster.data(DAMAGED_NODE);
     for part in ["log", "meta"] {
         std::fs::remove_dir_all(data.join(part)).unwrap();
     }
-    let Start::Refused(said) = start(&mut cluster).await.unwrap() else {
+    let StartOutcome::Refused(said) = start(&mut cluster).await.unwrap() else {
         panic!("it took part again");
     };
-    let told = STAYS_AWAY.iter().all(|t| said.contains(t));
-    assert!(told && said.contains("took part in the cluster"), "{said}");
-    others_serve(&mut cluster).await.unwrap();
+    let has_advice = REFUSAL_PHRASES.iter().all(|t| said.contains(t));
+    assert!(
+        has_advice && said.contains("took part in the cluster"),
+        "{said}"
+    );
+    wait_for_healthy_nodes(&mut cluster).await.unwrap();
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use harness::process::damage::{FLUSHED, PATIENCE, all_files};
+use harness::process::damage::{FLUSH_WAIT, WAIT_TIMEOUT, all_files};
 use harness::process::node::program;
-use harness::process::records::{Record, flip, records};
+use harness::process::records::{Record, flip_bit, records};
 use harness::process::{Client, Cluster, Load, Spec};
 
 /// Runs `postroad queue salvage`: its exit code, and what it wrote by file name.
@@ -29,7 +29,7 @@ fn salvage(data: &Path, out: &Path) -> (Option<i32>, BTreeMap<String, Vec<u8>>) 
 }
 
 /// How many of the client's messages are among the .eml files, octet for octet.
-fn whole(client: &Client, count: u64, files: &BTreeMap<String, Vec<u8>>) -> usize {
+fn count_intact(client: &Client, count: u64, files: &BTreeMap<String, Vec<u8>>) -> usize {
     let bodies: Vec<_> = files.iter().filter(|(n, _)| n.ends_with(".eml")).collect();
     let of = |id: u64| {
         let sent = client.load.message(id);
@@ -49,7 +49,7 @@ fn whole(client: &Client, count: u64, files: &BTreeMap<String, Vec<u8>>) -> usiz
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_single_copy_gives_out_what_is_readable_and_names_what_is_not() {
+async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
     const COUNT: u64 = 50;
     let mut spec = Spec::full(&[("d0.test", 1)]);
     (spec.queues, spec.edges, spec.deliveries) = (1, 1, 0);
@@ -57,16 +57,16 @@ async fn a_damaged_single_copy_gives_out_what_is_readable_and_names_what_is_not(
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let load = |first, count| Load {
-        octets: (3_000, 9_000),
+        size_range: (3_000, 9_000),
         first,
         ..Load::new(count, &["d0.test"])
     };
     let mut client = Client::start(&cluster.edges, load(0, COUNT - 10));
-    client.done(PATIENCE).await.unwrap();
-    tokio::time::sleep(FLUSHED).await;
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    tokio::time::sleep(FLUSH_WAIT).await;
     // The last ones are in the log alone.
     let mut last = Client::start(&cluster.edges, load(COUNT - 10, 10));
-    last.done(PATIENCE).await.unwrap();
+    last.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     cluster.kill("queue-1").unwrap();
     let data = cluster.data("queue-1");
     let all = records(&data).unwrap();
@@ -75,13 +75,13 @@ async fn a_damaged_single_copy_gives_out_what_is_readable_and_names_what_is_not(
         .filter(|r| r.kind == 1 && r.payload > 3_000)
         .collect();
     assert_eq!(bodies.len() as u64, COUNT);
-    flip(&bodies[3].file, bodies[3].in_body()).unwrap();
-    flip(&bodies[10].file, bodies[10].offset + 22).unwrap();
+    flip_bit(&bodies[3].file, bodies[3].body_offset()).unwrap();
+    flip_bit(&bodies[10].file, bodies[10].offset + 22).unwrap();
     let before = all_files(&data.join("log")).unwrap();
     let out = tempfile::tempdir().unwrap();
 
     let (code, files) = salvage(&data, &out.path().join("1"));
-    assert_eq!((code, whole(&client, COUNT, &files)), (Some(1), 48));
+    assert_eq!((code, count_intact(&client, COUNT, &files)), (Some(1), 48));
     let report = String::from_utf8_lossy(&files["salvage.json"]).into_owned();
     for lost in [bodies[3], bodies[10]] {
         assert!(
@@ -102,7 +102,7 @@ async fn a_damaged_single_copy_gives_out_what_is_readable_and_names_what_is_not(
     // Without metadata the log alone speaks.
     std::fs::rename(data.join("meta"), data.join("meta.away")).unwrap();
     let (code, files) = salvage(&data, &out.path().join("2"));
-    assert_eq!((code, whole(&client, COUNT, &files)), (Some(1), 48));
+    assert_eq!((code, count_intact(&client, COUNT, &files)), (Some(1), 48));
     let after = all_files(&data.join("log")).unwrap();
     assert_eq!(after, before, "the log is as it was");
 }

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use harness::child::run;
 
 use super::world::{Spec, until};
-use super::{SOON, content, with};
+use super::{ARRIVAL_TIMEOUT, content, with_world};
 
 /// Sends a file in chunks of 7 octets, which part CR from LF and a dot from its line, and of 64 KiB. The last one is empty.
 const CLIENT: &str = r#"
@@ -28,8 +28,8 @@ client.quit()
 "#;
 
 #[test]
-fn a_message_comes_and_goes_in_chunks_octet_for_octet() {
-    with(Spec::default(), |world| {
+fn bdat_message_is_relayed_unchanged() {
+    with_world(Spec::default(), |world| {
         let mut sent = content("chunks");
         sent.extend(b".a line that DATA would stuff\n".repeat(50_000));
         let file = tempfile::NamedTempFile::new()?;
@@ -37,11 +37,11 @@ fn a_message_comes_and_goes_in_chunks_octet_for_octet() {
         run(Command::new("python3")
             .args(["-c", CLIENT, world.edge()])
             .arg(file.path()))?;
-        let got = world.mailbox("alice", 1, SOON)?.remove(0);
+        let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         // Postfix counts the commands of a session when that ends.
         ensure!(
-            until(SOON, || world.back_log().contains(" bdat=")),
+            until(ARRIVAL_TIMEOUT, || world.back_log().contains(" bdat=")),
             "Postfix got no BDAT"
         );
         ensure!(!world.back_log().contains(" data="), "Postfix got DATA");

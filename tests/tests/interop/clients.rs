@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use anyhow::{Context, Result, bail};
-use harness::clients::{fetched, folder};
+use harness::clients::{fetch, folder};
 use harness::process::node::program;
 use lettre::address::Envelope;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
@@ -62,7 +62,7 @@ impl Client {
         }
     }
 
-    pub fn knows(self, security: Security) -> bool {
+    pub fn supports(self, security: Security) -> bool {
         match self {
             Client::Postroad => security == Security::StartTls,
             // It gives no password away in clear, except to localhost.
@@ -82,9 +82,9 @@ impl Client {
     }
 
     /// Whether it is to be had; `false` where somebody leaves its language out.
-    pub fn is_here(self) -> Result<bool> {
+    pub fn is_available(self) -> Result<bool> {
         match self.language() {
-            Some(language) => Ok(fetched(language)?.is_some()),
+            Some(language) => Ok(fetch(language)?.is_some()),
             None => Ok(true),
         }
     }
@@ -107,10 +107,10 @@ impl Client {
             stdout,
             stderr,
         } = output.with_context(|| format!("{self:?}: tests/run installs it"))?;
-        let said = [stdout, stderr].concat();
+        let text = [stdout, stderr].concat();
         Ok((
             status.success(),
-            String::from_utf8_lossy(&said).into_owned(),
+            String::from_utf8_lossy(&text).into_owned(),
         ))
     }
 
@@ -136,7 +136,7 @@ impl Client {
             Security::Clear => "clear",
         };
         // What each program of `tests/clients` is told.
-        let told = [
+        let arguments = [
             NAME,
             &port,
             word,
@@ -211,13 +211,13 @@ impl Client {
             }
             Client::Smtplib => {
                 command = relay.command("python3");
-                command.arg(folder().join("python/send.py")).args(told);
+                command.arg(folder().join("python/send.py")).args(arguments);
             }
             Client::Nodemailer => {
                 command = relay.command("node");
                 command
                     .arg(self.fetched()?.join("send.js"))
-                    .args(told)
+                    .args(arguments)
                     .env("NODE_EXTRA_CA_CERTS", certificate);
             }
             Client::JakartaMail => {
@@ -228,11 +228,11 @@ impl Client {
                     .args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp"])
                     .arg(format!("{0}:{0}/libraries/*", here.display()))
                     .arg("Send")
-                    .args(told);
+                    .args(arguments);
             }
             Client::Go => {
                 command = relay.command(self.fetched()?.join("send"));
-                command.args(told);
+                command.args(arguments);
             }
             Client::Lettre => bail!("lettre is a part of this process"),
         }
@@ -241,7 +241,7 @@ impl Client {
 
     fn fetched(self) -> Result<PathBuf> {
         let language = self.language().context("it is fetched")?;
-        fetched(language)?.context("its language is left out")
+        fetch(language)?.context("its language is left out")
     }
 }
 

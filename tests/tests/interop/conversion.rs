@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use mail_parser::{Message, MessageParser, MimeHeaders, PartType};
 
-use super::forms::{Form, Others};
+use super::forms::{Form, ThirdPartySigners};
 use super::next_hops::{NextHop, Server};
 use super::signatures::{Key, Smime, signers};
 use super::world::{SIGNED, Spec, World};
-use super::{Dialogue, Report, with};
+use super::{Dialogue, Report, with_world};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conversion.md");
 /// With this variable the test writes into the page what it found.
-const WRITE: &str = "POSTROAD_WRITE_TABLE";
+const WRITE_TABLE_ENV: &str = "POSTROAD_WRITE_TABLE";
 /// All of it has arrived or come back by then, on a machine that does other things as well.
 const LIMIT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: usize = 998;
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One message to one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ struct Cell {
 }
 
 #[test]
-fn every_mail_arrives_readable_or_its_sender_hears_why() {
+fn every_message_arrives_readable_or_bounces() {
     measure(&[
         Server::Postfix,
         Server::PostfixAscii,
@@ -44,7 +44,7 @@ fn every_mail_arrives_readable_or_its_sender_hears_why() {
 
 #[test]
 #[ignore = "fetches Exim from Debian's packages"]
-fn every_mail_arrives_readable_at_exim_or_its_sender_hears_why() {
+fn every_message_arrives_readable_at_exim_or_bounces() {
     measure(&[Server::Exim, Server::EximSevenBit]);
 }
 
@@ -53,13 +53,15 @@ fn measure(servers: &'static [Server]) {
         next_hops: servers,
         ..Spec::default()
     };
-    with(spec, |world| {
+    with_world(spec, |world| {
         let page = fs::read_to_string(PAGE)?;
         let measured = fill(&page, &all(world, servers)?)?;
-        if std::env::var_os(WRITE).is_some() {
+        if std::env::var_os(WRITE_TABLE_ENV).is_some() {
             fs::write(PAGE, measured)?;
         } else if page != measured {
-            bail!("{PAGE} says something else; with {WRITE}=1 this test writes:\n{measured}");
+            bail!(
+                "{PAGE} says something else; with {WRITE_TABLE_ENV}=1 this test writes:\n{measured}"
+            );
         }
         Ok(())
     });
@@ -70,7 +72,7 @@ fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
     let dir = tempfile::tempdir()?;
     let smime = Smime::new(dir.path())?;
     let other = Key::new("other.test")?;
-    let others = Others {
+    let others = ThirdPartySigners {
         dkim: &other,
         smime: &smime,
     };
@@ -91,12 +93,13 @@ fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
                 is_signed: *is_signed,
                 server: next_hop.server,
             };
-            let outcome = await_one(world, next_hop, cell, until).and_then(|came| match came {
-                Came::Message(message) => {
-                    judge(cell, content, &message, [&world.key, &other], &smime)
-                }
-                Came::Report(status) => Ok(format!("returned, {status}")),
-            });
+            let outcome =
+                await_one(world, next_hop, cell, until).and_then(|arrival| match arrival {
+                    Arrival::Message(message) => {
+                        check_delivered(cell, content, &message, [&world.key, &other], &smime)
+                    }
+                    Arrival::Report(status) => Ok(format!("returned, {status}")),
+                });
             match outcome {
                 Ok(outcome) => drop(found.insert(cell, outcome)),
                 Err(error) => faults.push(format!("{cell:?}: {error:#}")),
@@ -119,7 +122,7 @@ fn send(world: &World, form: Form, is_signed: bool, content: &str) -> Result<()>
         client.expect(&format!("RCPT TO:<{recipient}>"), 250)?;
     }
     match form {
-        Form::LineFeeds => client.octets(content.as_bytes()),
+        Form::LineFeeds => client.raw_content(content.as_bytes()),
         _ => client.content(content.as_bytes()),
     }
 }
@@ -144,36 +147,36 @@ pub fn users() -> Vec<String> {
     Form::ALL.into_iter().flat_map(both).collect()
 }
 
-enum Came {
+enum Arrival {
     Message(Vec<u8>),
     /// With this status.
     Report(String),
 }
 
-fn await_one(world: &World, next_hop: &NextHop, cell: Cell, until: Instant) -> Result<Came> {
+fn await_one(world: &World, next_hop: &NextHop, cell: Cell, until: Instant) -> Result<Arrival> {
     let user = user(cell.form, cell.is_signed);
     let recipient = recipient(cell.form, cell.is_signed, cell.server);
     loop {
         let message = next_hop.message(&user)?;
         let mut status = None;
         for report in world.reports()? {
-            status = status.or(Report::parse(&report)?.failed(&recipient)?);
+            status = status.or(Report::parse(&report)?.failure_status(&recipient)?);
         }
         match (message, status) {
             (Some(_), Some(status)) => bail!("it arrived, and a report says {status}"),
-            (Some(message), None) => return Ok(Came::Message(message)),
-            (None, Some(status)) => return Ok(Came::Report(status)),
+            (Some(message), None) => return Ok(Arrival::Message(message)),
+            (None, Some(status)) => return Ok(Arrival::Report(status)),
             (None, None) if Instant::now() > until => bail!("nobody heard of it"),
-            (None, None) => std::thread::sleep(LOOK),
+            (None, None) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
 /// What was changed in a message, which has to read as it was written, with all signatures.
-fn judge(
+fn check_delivered(
     cell: Cell,
     sent: &str,
-    came: &[u8],
+    arrival: &[u8],
     keys: [&Key; 2],
     smime: &Smime<'_>,
 ) -> Result<String> {
@@ -183,29 +186,29 @@ fn judge(
         .into_iter()
         .chain(is_other.then_some("other.test"))
         .collect();
-    let signers = signers(came, keys)?;
+    let signers = signers(arrival, keys)?;
     ensure!(signers == wanted, "signed by {signers:?}");
     if cell.form == Form::Smime {
-        smime.verify(came)?;
+        smime.verify(arrival)?;
     }
-    let is_same = came.ends_with(sent.as_bytes());
+    let is_same = arrival.ends_with(sent.as_bytes());
     ensure!(
-        is_same || !cell.form.is_sealed(),
+        is_same || !cell.form.is_third_party_signed(),
         "signed octets were changed"
     );
     if is_same {
         return Ok("unchanged".to_owned());
     }
     ensure!(
-        came.is_ascii() || !cell.is_signed && cell.server.takes_eight_bits(),
+        arrival.is_ascii() || !cell.is_signed && cell.server.supports_8bitmime(),
         "octets above 127 are left"
     );
-    let mut lines = came.split(|octet| *octet == b'\n');
+    let mut lines = arrival.split(|byte| *byte == b'\n');
     ensure!(
         lines.all(|line| line.len() <= LINE_BYTES_MAX),
         "long lines are left"
     );
-    let (written, shown) = (read(sent.as_bytes())?, read(came)?);
+    let (written, shown) = (read(sent.as_bytes())?, read(arrival)?);
     ensure!(
         shown == written,
         "it reads {shown:?} instead of {written:?}"
@@ -231,8 +234,8 @@ fn add(message: &Message<'_>, found: &mut Vec<String>) {
         found.push(part.attachment_name().unwrap_or_default().to_owned());
         match &part.body {
             PartType::Message(inner) => add(inner, found),
-            PartType::Binary(octets) | PartType::InlineBinary(octets) => {
-                found.push(String::from_utf8_lossy(octets).into_owned());
+            PartType::Binary(bytes) | PartType::InlineBinary(bytes) => {
+                found.push(String::from_utf8_lossy(bytes).into_owned());
             }
             _ => {
                 let text = part.text_contents().unwrap_or_default();

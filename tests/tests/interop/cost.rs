@@ -10,9 +10,9 @@ use anyhow::{Context, Result, ensure};
 use harness::child::cpu;
 use harness::process::size;
 
-use super::SOON;
+use super::ARRIVAL_TIMEOUT;
 use super::rspamd::Rspamd;
-use super::site::{DIRECT, Envelope, Relay, Site, letter};
+use super::site::{DIRECT, Envelope, Relay, Site, shop_message};
 use super::world::{domain, until};
 
 /// Clients at once, so that messages share a sync of the log as they do on a busy relay.
@@ -23,7 +23,7 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// 10 KiB with its header.
 fn ordinary(fields: &str) -> String {
     let line = "The quick brown fox jumps over the lazy dog, and then it rests a while.\r\n";
-    letter(fields, &line.repeat(138))
+    shop_message(fields, &line.repeat(138))
 }
 
 fn median(mut figures: Vec<f64>) -> f64 {
@@ -32,7 +32,7 @@ fn median(mut figures: Vec<f64>) -> f64 {
 }
 
 /// One way to handle mail, with a relay of its own.
-struct Step<'m> {
+struct BenchmarkCase<'m> {
     name: &'static str,
     /// The row that it differs from in one thing.
     beside: usize,
@@ -43,9 +43,9 @@ struct Step<'m> {
     results: &'static [&'static str],
 }
 
-impl Step<'_> {
+impl BenchmarkCase<'_> {
     /// Microseconds of CPU for each message, from the connection to the delivery.
-    fn turn(&self, site: &Site, ids: Range<u64>) -> Result<f64> {
+    fn measure_round(&self, site: &Site, ids: Range<u64>) -> Result<f64> {
         let spent = || cpu(&[self.relay.process.pid()]).as_secs_f64();
         let before = spent();
         thread::scope(|scope| {
@@ -59,7 +59,7 @@ impl Step<'_> {
                 .into_iter()
                 .try_for_each(|client| client.join().expect("no client panics"))
         })?;
-        let arrived = until(SOON, || site.sink.count() as u64 == ids.end);
+        let arrived = until(ARRIVAL_TIMEOUT, || site.sink.count() as u64 == ids.end);
         ensure!(arrived, "not all mail arrived");
         Ok((spent() - before) * 1e6 / (ids.end - ids.start) as f64)
     }
@@ -74,17 +74,18 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
     let rspamd = Rspamd::start()?;
     let plain = ordinary("");
     let signed = site.sign(&plain, "shop.test", "relaxed", &["rsa"])?;
-    let inbound = |name, beside, verification, pool: &str, message, results| -> Result<Step<'_>> {
-        Ok(Step {
-            name,
-            beside,
-            relay: site.relay(verification, pool, "")?,
-            envelope: DIRECT,
-            message,
-            results,
-        })
-    };
-    let outbound = |name, beside, mta_sts: &str| -> Result<Step<'_>> {
+    let inbound =
+        |name, baseline, verification, pool: &str, message, results| -> Result<BenchmarkCase<'_>> {
+            Ok(BenchmarkCase {
+                name,
+                beside: baseline,
+                relay: site.relay(verification, pool, "")?,
+                envelope: DIRECT,
+                message,
+                results,
+            })
+        };
+    let outbound = |name, baseline, mta_sts: &str| -> Result<BenchmarkCase<'_>> {
         let more = domain(
             "shop.test",
             &format!("127.0.0.1:{}", site.sink.port),
@@ -95,9 +96,9 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
             to: "bob@away.test",
             ..DIRECT
         };
-        Ok(Step {
+        Ok(BenchmarkCase {
             name,
-            beside,
+            beside: baseline,
             relay: site.relay("Off", "", &more)?,
             envelope,
             message: &plain,
@@ -134,11 +135,11 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
             "Off, milter",
             0,
             "Off",
-            &rspamd.declared("Defer"),
+            &rspamd.milter_config("Defer"),
             &plain,
             &[],
         )?,
-        Step {
+        BenchmarkCase {
             envelope: Envelope {
                 chunked: true,
                 ..DIRECT
@@ -149,16 +150,16 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
         outbound("by MX, mtaSts Enabled, no policy", 6, "Enabled")?,
     ];
     let mut sent = 0;
-    let mut turn = |step: &Step<'_>, messages: u64| {
+    let mut turn = |step: &BenchmarkCase<'_>, messages: u64| {
         sent += messages;
-        let figure = step.turn(&site, sent - messages..sent);
+        let figure = step.measure_round(&site, sent - messages..sent);
         figure.with_context(|| format!("{}:\n{}", step.name, step.relay.log()))
     };
     // Not counted: it fills caches and opens connections.
     let warm = messages / 4;
     for (row, step) in (0..).zip(&steps) {
         turn(step, warm)?;
-        let field = site.arrived(row * warm)?;
+        let field = site.wait_for_auth_results(row * warm)?;
         let says = step.results.iter().all(|result| field.contains(result));
         ensure!(
             says && field.is_empty() == step.results.is_empty(),
@@ -197,7 +198,7 @@ fn nested(depth: usize) -> String {
         .map(|n| format!("--{}b\r\n{}\r\n", n - 1, kind(n)))
         .collect();
     let close: String = (0..depth).rev().map(|n| format!("--{n}b--\r\n")).collect();
-    letter(
+    shop_message(
         &kind(0),
         &format!("{open}--{}b\r\n\r\nHello.\r\n{close}", depth - 1),
     )
@@ -238,7 +239,7 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
     let mut id = 0;
     for (milter, pool) in [
         ("none", String::new()),
-        ("rspamd", rspamd.declared("Defer")),
+        ("rspamd", rspamd.milter_config("Defer")),
     ] {
         for (name, message) in &messages {
             let (mut times, mut peaks, mut growths) = (Vec::new(), Vec::new(), Vec::new());
@@ -247,7 +248,9 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
                 let mut pass = |message: &str| -> Result<f64> {
                     id += 1;
                     let took = relay.send(DIRECT, id, message)?;
-                    let field = site.arrived(id).with_context(|| relay.log())?;
+                    let field = site
+                        .wait_for_auth_results(id)
+                        .with_context(|| relay.log())?;
                     ensure!(field.contains("dkim=pass"), "{name}: {field}");
                     Ok(took.as_secs_f64() * 1e3)
                 };

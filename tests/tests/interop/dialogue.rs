@@ -29,7 +29,7 @@ impl Dialogue {
     }
 
     /// Sends a command and gives the whole reply.
-    pub fn ask(&mut self, command: &str) -> Result<String> {
+    pub fn command(&mut self, command: &str) -> Result<String> {
         self.stream
             .get_mut()
             .write_all(format!("{command}\r\n").as_bytes())?;
@@ -38,7 +38,7 @@ impl Dialogue {
 
     /// Sends a command that must be answered with this code.
     pub fn expect(&mut self, command: &str, code: u16) -> Result<()> {
-        let reply = self.ask(command)?;
+        let reply = self.command(command)?;
         ensure!(
             reply.starts_with(&code.to_string()),
             "{command} was answered with {reply}"
@@ -49,7 +49,7 @@ impl Dialogue {
     /// Sends DATA and the content, whose lines end with LF.
     pub fn content(&mut self, content: &[u8]) -> Result<()> {
         let mut wire = Vec::with_capacity(content.len() * 2);
-        for line in content.split_inclusive(|octet| *octet == b'\n') {
+        for line in content.split_inclusive(|byte| *byte == b'\n') {
             if line.starts_with(b".") {
                 wire.push(b'.');
             }
@@ -61,14 +61,14 @@ impl Dialogue {
     }
 
     /// Sends DATA and the content as it is, but for its last line end.
-    pub fn octets(&mut self, content: &[u8]) -> Result<()> {
+    pub fn raw_content(&mut self, content: &[u8]) -> Result<()> {
         self.data(content.strip_suffix(b"\n").unwrap_or(content))?;
         self.expect("\r\n.", 250)
     }
 
-    fn data(&mut self, octets: &[u8]) -> Result<()> {
+    fn data(&mut self, bytes: &[u8]) -> Result<()> {
         self.expect("DATA", 354)?;
-        self.stream.get_mut().write_all(octets)?;
+        self.stream.get_mut().write_all(bytes)?;
         Ok(())
     }
 

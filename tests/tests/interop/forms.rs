@@ -26,7 +26,7 @@ pub enum Form {
 }
 
 /// Who signs besides us.
-pub struct Others<'d> {
+pub struct ThirdPartySigners<'d> {
     pub dkim: &'d Key,
     pub smime: &'d Smime<'d>,
 }
@@ -68,13 +68,13 @@ impl Form {
     }
 
     /// Somebody signed it, and each octet counts.
-    pub fn is_sealed(self) -> bool {
+    pub fn is_third_party_signed(self) -> bool {
         use Form::{Dkim, DkimEightBit, OpenPgp, Smime};
         matches!(self, Dkim | DkimEightBit | Smime | OpenPgp)
     }
 
     /// The message of an author in this domain, with LF at the ends of lines.
-    pub fn content(self, domain: &str, others: &Others<'_>) -> Result<String> {
+    pub fn content(self, domain: &str, others: &ThirdPartySigners<'_>) -> Result<String> {
         let long = "<td>one</td> ".repeat(5000 / 13 + 1);
         let head = |from: &str, subject: &str| {
             format!(

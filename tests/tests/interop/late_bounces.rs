@@ -12,7 +12,7 @@ use harness::queue::free_address;
 
 use super::next_hops::mailboxes;
 use super::world::{domain, until, up};
-use super::{Dialogue, SOON};
+use super::{ARRIVAL_TIMEOUT, Dialogue};
 
 #[test]
 fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<()> {
@@ -55,14 +55,18 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
             .flatten()
             .any(|file| fs::read_to_string(file.path()).is_ok_and(|mail| mail.contains(text)))
     };
-    ensure!(until(SOON, || Dialogue::open(&back).is_ok()), "{}", logs());
+    ensure!(
+        until(ARRIVAL_TIMEOUT, || Dialogue::open(&back).is_ok()),
+        "{}",
+        logs()
+    );
     // A new cluster first raises its stored format.
     let signs = || send("alice@example.com").is_ok() && has("alice", "Return-Path: <pr1-");
-    ensure!(until(SOON, signs), "{}", logs());
+    ensure!(until(ARRIVAL_TIMEOUT, signs), "{}", logs());
 
     send("gone@example.com")?;
     ensure!(
-        until(SOON, || has("sender", "X-Postfix; unknown user")),
+        until(ARRIVAL_TIMEOUT, || has("sender", "X-Postfix; unknown user")),
         "{}",
         logs()
     );
@@ -70,6 +74,11 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
     let is_recorded = || {
         trace().is_ok_and(|said| said.contains("late_bounce") && said.contains("unknown_recipient"))
     };
-    ensure!(until(SOON, is_recorded), "{:?}\n{}", trace(), logs());
+    ensure!(
+        until(ARRIVAL_TIMEOUT, is_recorded),
+        "{:?}\n{}",
+        trace(),
+        logs()
+    );
     Ok(())
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::clients::{Client, RECIPIENT, Security};
-use super::relay::{Account, Relay, with};
+use super::relay::{Account, Relay, with_relay};
 
 /// Mail to example.com waits, for nobody is there: what counts is that it was accepted.
 const RESOURCES: &str = "\
@@ -34,10 +34,10 @@ impl Relay {
         mechanism: &str,
         account: &Account,
     ) -> Result<()> {
-        let (accepted, said) = client.send(self, security, mechanism, account)?;
+        let (accepted, output) = client.send(self, security, mechanism, account)?;
         ensure!(
             accepted,
-            "{client:?} could not send by {mechanism}, {security:?}:\n{said}\n{}",
+            "{client:?} could not send by {mechanism}, {security:?}:\n{output}\n{}",
             self.log()
         );
         Ok(())
@@ -46,12 +46,12 @@ impl Relay {
     /// The client shows this reply, and the log no password.
     fn must_refuse(&self, client: Client, account: &Account, reply: &str) -> Result<()> {
         let mechanism = client.mechanisms()[0];
-        let (accepted, said) = client.send(self, Security::StartTls, mechanism, account)?;
+        let (accepted, output) = client.send(self, Security::StartTls, mechanism, account)?;
         // Some write something between the two codes.
-        let shown = reply.split(' ').all(|code| said.contains(code));
+        let shown = reply.split(' ').all(|code| output.contains(code));
         ensure!(
             !accepted && shown,
-            "{client:?} does not show {reply}:\n{said}\n{}",
+            "{client:?} does not show {reply}:\n{output}\n{}",
             self.log()
         );
         ensure!(
@@ -64,16 +64,16 @@ impl Relay {
 
 #[test]
 fn every_client_logs_in_by_each_mechanism_that_it_knows() {
-    with(RESOURCES, |relay| {
+    with_relay(RESOURCES, |relay| {
         let account = relay.add("web", DOMAIN)?;
         relay.start()?;
         let mut sent = 0;
         for client in Client::ALL {
-            if !client.is_here()? {
+            if !client.is_available()? {
                 continue;
             }
             for security in [Security::StartTls, Security::Tls, Security::Clear] {
-                if !client.knows(security) {
+                if !client.supports(security) {
                     continue;
                 }
                 for mechanism in client.mechanisms() {
@@ -82,7 +82,7 @@ fn every_client_logs_in_by_each_mechanism_that_it_knows() {
                 }
             }
         }
-        let accepted = relay.waiting(RECIPIENT)?;
+        let accepted = relay.queued_count(RECIPIENT)?;
         ensure!(
             accepted == sent,
             "{accepted} messages of {sent}:\n{}",
@@ -94,7 +94,7 @@ fn every_client_logs_in_by_each_mechanism_that_it_knows() {
 
 #[test]
 fn a_login_that_is_refused_says_why_at_the_client() {
-    with(RESOURCES, |relay| {
+    with_relay(RESOURCES, |relay| {
         let (web, former) = (&relay.add("web", DOMAIN)?, &relay.add("former", DOMAIN)?);
         relay.account(&["suspend", "former"])?;
         // An account for each client: a further failure under the same name is answered later.
@@ -106,7 +106,7 @@ fn a_login_that_is_refused_says_why_at_the_client() {
             ..web.clone()
         };
         for (n, client) in Client::ALL.into_iter().enumerate() {
-            if !client.is_here()? {
+            if !client.is_available()? {
                 continue;
             }
             relay.must_refuse(client, &foreign, "553 5.7.1")?;
@@ -129,13 +129,13 @@ fn a_login_that_is_refused_says_why_at_the_client() {
 
 #[test]
 fn a_password_is_changed_without_a_refused_message() {
-    with(RESOURCES, |relay| {
+    with_relay(RESOURCES, |relay| {
         let old = relay.add("web", DOMAIN)?;
         relay.start()?;
         let mut new = old.clone();
-        relay.changed(|| {
-            let told = relay.account(&["password", "web", "-o", "json"])?;
-            new.password = told["password"].as_str().context("a new one")?.into();
+        relay.apply_change(|| {
+            let response = relay.account(&["password", "web", "-o", "json"])?;
+            new.password = response["password"].as_str().context("a new one")?.into();
             Ok(())
         })?;
         // One that sends the password, and one that proves it.
@@ -145,7 +145,7 @@ fn a_password_is_changed_without_a_refused_message() {
                 relay.must_accept(client, Security::StartTls, mechanism, account)?;
             }
         }
-        relay.changed(|| {
+        relay.apply_change(|| {
             let done = relay.account(&["password", "web", "--drop-previous"]);
             done.map(drop)
         })?;

@@ -51,7 +51,7 @@ impl Server {
     }
 
     /// It offers 8BITMIME.
-    pub fn takes_eight_bits(self) -> bool {
+    pub fn supports_8bitmime(self) -> bool {
         !matches!(self, Server::PostfixSevenBit | Server::EximSevenBit)
     }
 
@@ -88,7 +88,7 @@ impl NextHop {
                 let mut setup = mailboxes(dir, &address, &server.domain(), &users)?
                     .set("message_size_limit", "100000000")
                     .set("virtual_mailbox_limit", "0");
-                for (name, value) in postfix_refuses(server) {
+                for (name, value) in postfix_restrictions(server) {
                     setup = setup.set(name, value);
                 }
                 setup.log = true;
@@ -158,7 +158,7 @@ impl NextHop {
 }
 
 fn lines(message: &[u8]) -> impl Iterator<Item = &[u8]> {
-    message.split_inclusive(|octet| *octet == b'\n')
+    message.split_inclusive(|byte| *byte == b'\n')
 }
 
 /// Postfix with mailboxes; `users` are lines of a regexp table.
@@ -183,7 +183,7 @@ pub fn mailboxes(dir: &Path, listen: &str, domains: &str, users: &str) -> Result
 }
 
 /// What a Postfix that lacks something is strict about.
-fn postfix_refuses(server: Server) -> &'static [(&'static str, &'static str)] {
+fn postfix_restrictions(server: Server) -> &'static [(&'static str, &'static str)] {
     match server {
         Server::PostfixAscii => &[
             ("smtpd_discard_ehlo_keywords", "smtputf8"),

@@ -14,7 +14,7 @@ use harness::program::start;
 use serde_json::Value;
 
 use super::world::until;
-use super::{Dialogue, SOON};
+use super::{ARRIVAL_TIMEOUT, Dialogue};
 
 pub const NAME: &str = "relay.example";
 /// In the network whose devices may log in without TLS; so are its clients, which run beside it.
@@ -76,7 +76,11 @@ impl Relay {
             let opened = self.enter(|| Dialogue::open(&starttls).is_ok());
             opened.unwrap_or(false)
         };
-        ensure!(until(SOON, greets), "nobody greets:\n{}", self.log());
+        ensure!(
+            until(ARRIVAL_TIMEOUT, greets),
+            "nobody greets:\n{}",
+            self.log()
+        );
         Ok(())
     }
 
@@ -123,16 +127,16 @@ impl Relay {
     pub fn account(&self, arguments: &[&str]) -> Result<Value> {
         let mut command = Command::new(program()?);
         command.arg("account").args(arguments).arg("-f");
-        let said = run(command.arg(self.files()))?;
+        let output = run(command.arg(self.files()))?;
         // Some only say that it is done.
-        Ok(serde_json::from_str(&said).unwrap_or_default())
+        Ok(serde_json::from_str(&output).unwrap_or_default())
     }
 
     /// A new account that sends as this address or domain, with the settings that were printed.
     pub fn add(&self, name: &str, sender: &str) -> Result<Account> {
-        let told = self.account(&["add", name, "--sender", sender, "-o", "json"])?;
+        let response = self.account(&["add", name, "--sender", sender, "-o", "json"])?;
         let text = |field: &str| {
-            told[field]
+            response[field]
                 .as_str()
                 .context("it is told")
                 .map(str::to_owned)
@@ -149,12 +153,12 @@ impl Relay {
     }
 
     /// One change of a file, which is in use as soon as the log says so once more.
-    pub fn changed(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub fn apply_change(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
         let count = || self.log().matches("resources read again").count();
         let before = count();
         change()?;
         ensure!(
-            until(SOON, || count() > before),
+            until(ARRIVAL_TIMEOUT, || count() > before),
             "the change is not taken:\n{}",
             self.log()
         );
@@ -162,7 +166,7 @@ impl Relay {
     }
 
     /// How many messages to this recipient wait.
-    pub fn waiting(&self, recipient: &str) -> Result<usize> {
+    pub fn queued_count(&self, recipient: &str) -> Result<usize> {
         let mut command = self.command(program()?);
         command
             .args(["queue", "list", "--limit", "500", "--data"])
@@ -172,7 +176,7 @@ impl Relay {
 }
 
 /// Runs a test where it can be run.
-pub fn with(resources: &str, test: impl FnOnce(&mut Relay) -> Result<()>) {
+pub fn with_relay(resources: &str, test: impl FnOnce(&mut Relay) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;

@@ -75,7 +75,7 @@ impl Report {
     ///
     /// # Errors
     /// It gives no reason.
-    pub fn failed(&self, recipient: &str) -> Result<Option<String>> {
+    pub fn failure_status(&self, recipient: &str) -> Result<Option<String>> {
         let is_first = |field: &Field| field.0 == "Final-Recipient";
         let is_theirs = |field: &Field| is_first(field) && field.1.ends_with(recipient);
         let Some(first) = self.fields.iter().position(is_theirs) else {
@@ -94,13 +94,14 @@ impl Report {
     }
 
     /// A field of the delivery-status part must begin so; a space after a semicolon does not matter.
-    pub fn must_say(&self, name: &str, value: &str) -> Result<()> {
+    pub fn expect_field(&self, name: &str, value: &str) -> Result<()> {
         let plain = |text: &str| text.replace("; ", ";").to_ascii_lowercase();
-        let said = find(&self.fields, name);
+        let actual = find(&self.fields, name);
         ensure!(
-            said.as_deref()
-                .is_some_and(|said| plain(said).starts_with(&plain(value))),
-            "{name} should be {value} and is {said:?}; all fields: {:?}",
+            actual
+                .as_deref()
+                .is_some_and(|actual| plain(actual).starts_with(&plain(value))),
+            "{name} should be {value} and is {actual:?}; all fields: {:?}",
             self.fields
         );
         Ok(())

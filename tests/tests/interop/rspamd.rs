@@ -9,14 +9,14 @@ use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
 use harness::process::client::Outcome;
 use harness::process::node::program;
-use harness::process::sink::Copy;
+use harness::process::sink::ReceivedMessage;
 use harness::process::{Client, Load};
 use harness::program::start;
 use mail::Digest;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
-use super::SOON;
+use super::ARRIVAL_TIMEOUT;
 use super::site::Site;
 use super::world::until;
 
@@ -59,7 +59,7 @@ impl Rspamd {
     }
 
     /// The field of an EdgePool that names it.
-    pub fn declared(&self, on_failure: &str) -> String {
+    pub fn milter_config(&self, on_failure: &str) -> String {
         let at = self.dir.path().display();
         format!(
             "milters: [{{name: rspamd, address: \"unix:{at}/milter\", onFailure: {on_failure}}}]"
@@ -79,7 +79,7 @@ impl Rspamd {
         let process = start(dir, "rspamd", &mut command);
         self.process = Some(process.context("install it, on Debian with: apt-get install rspamd")?);
         ensure!(
-            until(SOON, || self.listens()),
+            until(ARRIVAL_TIMEOUT, || self.listens()),
             "rspamd does not listen:\n{}",
             fs::read_to_string(dir.join("rspamd.log"))?
         );
@@ -102,16 +102,16 @@ impl Drop for Rspamd {
 }
 
 /// Whether a copy has rspamd's field. An error if it differs from what was sent in anything else.
-fn is_marked(copy: &Copy, sent: &[u8]) -> Result<bool> {
-    let rest = &copy.begin[copy.trace.end..];
-    let mark = rest.windows(MARK.len()).position(|octets| octets == MARK);
+fn is_marked(copy: &ReceivedMessage, sent: &[u8]) -> Result<bool> {
+    let rest = &copy.prefix[copy.trace.end..];
+    let mark = rest.windows(MARK.len()).position(|window| window == MARK);
     let expected = mark.map_or(sent.to_vec(), |at| {
         [&sent[..at], MARK, &sent[at..]].concat()
     });
     ensure!(
-        copy.rest == (expected.len(), Digest::of(&expected)),
+        copy.rest == (expected.len(), Digest::compute(&expected)),
         "the content was changed:\n{}",
-        String::from_utf8_lossy(&copy.begin)
+        String::from_utf8_lossy(&copy.prefix)
     );
     Ok(mark.is_some())
 }
@@ -129,29 +129,32 @@ struct Counts {
 fn outage(on_failure: &str) -> Result<Counts> {
     let site = Site::start(&[])?;
     let mut rspamd = Rspamd::start()?;
-    let relay = site.relay("Report", &rspamd.declared(on_failure), "")?;
+    let relay = site.relay("Report", &rspamd.milter_config(on_failure), "")?;
     let _inside = site.runtime.enter();
     let mut load = Load::new(u64::MAX, &["home.test"]);
     load.pause = Duration::from_millis(20);
     let mut client = Client::start_at(vec![relay.address.parse()?], load);
-    let go_on = || {
+    let wait_for_attempts = || {
         let attempts = || client.ledger.attempts().values().flatten().count();
         let enough = attempts() + ATTEMPTS;
         ensure!(
-            until(SOON, || attempts() >= enough),
+            until(ARRIVAL_TIMEOUT, || attempts() >= enough),
             "mail stands still:\n{}",
             relay.log()
         );
         Ok(())
     };
-    go_on()?;
+    wait_for_attempts()?;
     let killed = Instant::now();
     rspamd.kill();
-    ensure!(until(SOON, || !rspamd.listens()), "rspamd still listens");
-    go_on()?;
+    ensure!(
+        until(ARRIVAL_TIMEOUT, || !rspamd.listens()),
+        "rspamd still listens"
+    );
+    wait_for_attempts()?;
     rspamd.run()?;
     let back = Instant::now();
-    go_on()?;
+    wait_for_attempts()?;
     site.runtime.block_on(client.stop());
 
     let mut counts = Counts::default();
@@ -169,9 +172,9 @@ fn outage(on_failure: &str) -> Result<Counts> {
             }
         }
     }
-    let has_arrived = |id: &u64| site.sink.first(*id).is_some();
+    let has_arrived = |id: &u64| site.sink.first_accepted_at(*id).is_some();
     if on_failure == "Hold" {
-        until(SOON, || {
+        until(ARRIVAL_TIMEOUT, || {
             accepted.iter().all(|(id, ran)| !ran || has_arrived(id))
         });
         for (id, copies) in site.sink.copies() {
@@ -186,7 +189,9 @@ fn outage(on_failure: &str) -> Result<Counts> {
         let done = serde_json::from_str::<serde_json::Value>(&answer)?["done"].as_u64();
         counts.released = done.context(answer)?.try_into()?;
     }
-    until(SOON, || accepted.iter().all(|(id, _)| has_arrived(id)));
+    until(ARRIVAL_TIMEOUT, || {
+        accepted.iter().all(|(id, _)| has_arrived(id))
+    });
     let mut arrived = site.sink.copies();
     for (id, ran) in &accepted {
         let copies = arrived.remove(id).unwrap_or_default();

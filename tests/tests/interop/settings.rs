@@ -9,10 +9,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::clients::{fetched, folder};
+use harness::clients::{fetch, folder};
 
 use super::clients::{Client, RECIPIENT, Security};
-use super::relay::{Account, Relay, with};
+use super::relay::{Account, Relay, with_relay};
 
 const PAGE: &str = "docs/send-from-your-application.md";
 /// What the page's accounts send as; mail to example.com waits, for nobody is there.
@@ -28,9 +28,9 @@ metadata: {name: example-com}
 spec: {domain: example.com, inbound: {targets: [{host: 127.0.0.1, port: 9}]}}
 ";
 /// Stands in the files of `tests/clients/manual` where the page's settings belong.
-const PLACE: &str = "@SETTINGS@";
+const SETTINGS_PLACEHOLDER: &str = "@SETTINGS@";
 /// Stands on the page where a person writes the password.
-const PASSWORD: &str = "...";
+const PASSWORD_PLACEHOLDER: &str = "...";
 
 const DEVICES: &str = "Printers, scanners and other old devices";
 
@@ -94,25 +94,28 @@ impl Application {
             .with_context(|| format!("the settings of {} name no account", self.heading))
     }
 
-    fn sends(&self, relay: &Relay, password: &str) -> Result<()> {
-        let clients = match self.language.map(fetched).transpose()? {
+    fn check_sends(&self, relay: &Relay, password: &str) -> Result<()> {
+        let clients = match self.language.map(fetch).transpose()? {
             Some(None) => return Ok(()),
             Some(Some(clients)) => clients,
             None => relay.dir().to_owned(),
         };
-        let settings = self.settings()?.replace(PASSWORD, password);
+        let settings = self.settings()?.replace(PASSWORD_PLACEHOLDER, password);
         let dir = relay.dir().join(self.folder);
         fs::create_dir(&dir)?;
         for entry in fs::read_dir(folder().join("manual").join(self.folder))? {
             let entry = entry?;
             let text = fs::read_to_string(entry.path())?;
-            fs::write(dir.join(entry.file_name()), text.replace(PLACE, &settings))?;
+            fs::write(
+                dir.join(entry.file_name()),
+                text.replace(SETTINGS_PLACEHOLDER, &settings),
+            )?;
         }
         // Outside the relay's network, which reaches no package registry.
         if dir.join("prepare").exists() {
             run(Command::new("sh").args(["-e", "prepare"]).current_dir(&dir))?;
         }
-        let before = relay.waiting(RECIPIENT)?;
+        let before = relay.queued_count(RECIPIENT)?;
         let output = relay
             .command("sh")
             .args(["-e", "send"])
@@ -122,7 +125,7 @@ impl Application {
             .env("CLIENTS", clients)
             .output()?;
         ensure!(
-            output.status.success() && relay.waiting(RECIPIENT)? == before + 1,
+            output.status.success() && relay.queued_count(RECIPIENT)? == before + 1,
             "{} sends nothing with these settings:\n{settings}\n{}{}\n{}",
             self.heading,
             String::from_utf8_lossy(&output.stdout),
@@ -135,7 +138,7 @@ impl Application {
 
 /// Each sends a message with its settings; afterwards a device without TLS.
 fn all_send(applications: &[Application]) {
-    with(RESOURCES, |relay| {
+    with_relay(RESOURCES, |relay| {
         fs::write(relay.files().join("edge.yaml"), example(DEVICES, 0)?)?;
         let mut accounts = BTreeMap::new();
         for application in applications {
@@ -148,10 +151,10 @@ fn all_send(applications: &[Application]) {
         relay.start()?;
         for application in applications {
             let account: &Account = &accounts[&application.account()?];
-            application.sends(relay, &account.password)?;
+            application.check_sends(relay, &account.password)?;
         }
-        let (accepted, said) = Client::Swaks.send(relay, Security::Clear, "LOGIN", &device)?;
-        ensure!(accepted, "a device cannot send:\n{said}\n{}", relay.log());
+        let (accepted, output) = Client::Swaks.send(relay, Security::Clear, "LOGIN", &device)?;
+        ensure!(accepted, "a device cannot send:\n{output}\n{}", relay.log());
         Ok(())
     });
 }

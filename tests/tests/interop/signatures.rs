@@ -62,7 +62,7 @@ pub fn signers(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
     let mut signers = Vec::new();
     let mut at = 0;
     // Each signature covers fields behind it, so whatever stands before it can be left out.
-    while let Some(length) = message[at..].iter().position(|octet| *octet == b'\n') {
+    while let Some(length) = message[at..].iter().position(|byte| *byte == b'\n') {
         let line = &message[at..at + length];
         if line == b"\r" {
             break;
@@ -105,7 +105,7 @@ fn signer(message: &[u8], keys: [&Key; 2]) -> Result<&'static str> {
 
 fn with_crlf(message: &[u8]) -> Vec<u8> {
     let mut lines = Vec::with_capacity(message.len() + message.len() / 32);
-    for line in message.split_inclusive(|octet| *octet == b'\n') {
+    for line in message.split_inclusive(|byte| *byte == b'\n') {
         match line.strip_suffix(b"\n") {
             Some(line) => {
                 lines.extend_from_slice(line);

@@ -17,13 +17,13 @@ use tokio::runtime::Runtime;
 use super::verification::knot::{self, Knot};
 use super::verification::results;
 use super::world::{domain, until, up_command};
-use super::{Dialogue, SOON};
+use super::{ARRIVAL_TIMEOUT, Dialogue};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Debian's, which sees the modules of Debian's packages.
 pub const PYTHON: &str = "/usr/bin/python3";
 /// Octets of one string in a TXT record (RFC 1035 section 3.3).
-const STRING_OCTETS_MAX: usize = 255;
+const TXT_STRING_BYTES_MAX: usize = 255;
 
 /// Prints a signature for each selector.
 const SIGN: &str = r#"
@@ -39,7 +39,7 @@ for selector in selectors:
 /// `block.test` is a block list that works.
 pub struct Site {
     /// Names without `.test`, each with the text of its TXT record.
-    pub texts: Vec<(String, String)>,
+    pub txt_records: Vec<(String, String)>,
     pub sink: Sink,
     /// The sink runs on it.
     pub runtime: Runtime,
@@ -62,7 +62,7 @@ impl Site {
         let public = openssl("rsa -in key -pubout")?;
         let public: String = public.lines().filter(|l| !l.starts_with('-')).collect();
         let key = format!("v=DKIM1; p={public}");
-        let texts = [
+        let txt_records = [
             ("shop", "v=spf1 ip4:127.0.0.1 -all"),
             ("list", "v=spf1 ip4:127.0.0.1 -all"),
             ("_dmarc.shop", "v=DMARC1; p=reject"),
@@ -75,8 +75,8 @@ impl Site {
             "@ NS ns1\nns1 A 127.0.0.1\nclient A 127.0.0.1\n2.0.0.127.block A 127.0.0.2\n\
                         away MX 10 mx.away\nmx.away A 127.0.0.1\n"
                 .to_owned();
-        for (name, text) in texts.iter().chain(more) {
-            let strings = text.as_bytes().chunks(STRING_OCTETS_MAX);
+        for (name, text) in txt_records.iter().chain(more) {
+            let strings = text.as_bytes().chunks(TXT_STRING_BYTES_MAX);
             let strings: Vec<_> = strings.map(String::from_utf8_lossy).collect();
             zone += &format!("{name} TXT \"{}\"\n", strings.join("\" \""));
         }
@@ -85,7 +85,7 @@ impl Site {
         let runtime = Runtime::new()?;
         let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
         Ok(Site {
-            texts: texts.iter().chain(more).map(owned).collect(),
+            txt_records: txt_records.iter().chain(more).map(owned).collect(),
             sink: runtime.block_on(Sink::start())?,
             runtime,
             resolver: format!("127.0.0.1:{port}"),
@@ -137,16 +137,18 @@ impl Site {
             address,
             dir,
         };
-        let greets = until(SOON, || Dialogue::open(&relay.address).is_ok());
+        let greets = until(ARRIVAL_TIMEOUT, || Dialogue::open(&relay.address).is_ok());
         ensure!(greets, "nobody greets:\n{}", relay.log());
         Ok(relay)
     }
 
     /// Waits for the message with this id, and gives its Authentication-Results: nothing if it has none.
-    pub fn arrived(&self, id: u64) -> Result<String> {
-        let arrived = until(SOON, || self.sink.first(id).is_some());
-        ensure!(arrived, "message {id} did not arrive");
-        Ok(results(&self.sink.copies()[&id][0].begin).concat())
+    pub fn wait_for_auth_results(&self, id: u64) -> Result<String> {
+        let wait_for_auth_results = until(ARRIVAL_TIMEOUT, || {
+            self.sink.first_accepted_at(id).is_some()
+        });
+        ensure!(wait_for_auth_results, "message {id} did not arrive");
+        Ok(results(&self.sink.copies()[&id][0].prefix).concat())
     }
 }
 
@@ -193,7 +195,7 @@ impl Relay {
             content + "."
         };
         let began = Instant::now();
-        let reply = dialogue.ask(&wire)?;
+        let reply = dialogue.command(&wire)?;
         let took = began.elapsed();
         ensure!(reply.starts_with("250"), "message {id} got {reply}");
         dialogue.expect("QUIT", 221)?;
@@ -209,7 +211,7 @@ impl Relay {
 }
 
 /// A message of the shop. `fields` and `body` end their lines with CRLF.
-pub fn letter(fields: &str, body: &str) -> String {
+pub fn shop_message(fields: &str, body: &str) -> String {
     format!(
         "From: Shop <news@shop.test>\r\nTo: ann@home.test\r\nSubject: Your order\r\nDate: Thu, 01 Jan 2026 00:00:00 +0000\r\n\
          Message-ID: <1@shop.test>\r\nMIME-Version: 1.0\r\n{fields}\r\n{body}"

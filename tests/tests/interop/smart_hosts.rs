@@ -14,7 +14,7 @@ use harness::queue::free_address;
 
 use super::next_hops::mailboxes;
 use super::world::until;
-use super::{Dialogue, SOON};
+use super::{ARRIVAL_TIMEOUT, Dialogue};
 
 /// As SASL's library names them, and a domain whose mail goes there by this one.
 const MECHANISMS: [(&str, &str); 3] = [
@@ -187,7 +187,7 @@ impl World {
             dir,
         };
         ensure!(
-            until(SOON, || Dialogue::open(&world.edge).is_ok()),
+            until(ARRIVAL_TIMEOUT, || Dialogue::open(&world.edge).is_ok()),
             "nobody greets:\n{}",
             world.logs()
         );
@@ -218,8 +218,8 @@ impl World {
             .arg(self.dir.path().join("data")))
     }
 
-    fn must_have(&self, messages: usize) -> Result<()> {
-        let arrived = until(SOON, || self.provider.count() >= messages);
+    fn expect_delivered(&self, messages: usize) -> Result<()> {
+        let arrived = until(ARRIVAL_TIMEOUT, || self.provider.count() >= messages);
         let count = self.provider.count();
         ensure!(
             arrived && count == messages,
@@ -244,16 +244,16 @@ fn with(test: impl FnOnce(&World) -> Result<()>) {
 }
 
 #[test]
-fn mail_goes_by_a_provider_that_wants_a_login_and_waits_while_the_password_is_another() {
+fn smart_host_login_works_and_defers_on_wrong_password() {
     with(|world| {
         for (_, domain) in MECHANISMS {
             world.send(domain)?;
         }
-        world.must_have(MECHANISMS.len())?;
+        world.expect_delivered(MECHANISMS.len())?;
         for (mechanism, _) in MECHANISMS {
-            let said = format!("sasl_method={mechanism}, sasl_username={USERNAME}");
+            let expected = format!("sasl_method={mechanism}, sasl_username={USERNAME}");
             let log = world.provider.postfix.log();
-            ensure!(log.contains(&said), "nobody logged in by {mechanism}");
+            ensure!(log.contains(&expected), "nobody logged in by {mechanism}");
         }
         // The provider's administrator changes the password first.
         set_password(&world.provider.dir, "second")?;
@@ -262,7 +262,10 @@ fn mail_goes_by_a_provider_that_wants_a_login_and_waits_while_the_password_is_an
             let log = world.provider.postfix.log();
             log.matches("disconnect from").count() >= MECHANISMS.len()
         };
-        ensure!(until(SOON, ended), "an idle connection stays open");
+        ensure!(
+            until(ARRIVAL_TIMEOUT, ended),
+            "an idle connection stays open"
+        );
         let (_, domain) = MECHANISMS[0];
         world.send(domain)?;
         let waits = || {
@@ -271,29 +274,33 @@ fn mail_goes_by_a_provider_that_wants_a_login_and_waits_while_the_password_is_an
                 .is_ok_and(|list| list.contains("535"))
         };
         ensure!(
-            until(SOON, waits),
+            until(ARRIVAL_TIMEOUT, waits),
             "it does not wait: {}",
             world.queue(&["list"])?
         );
         let secret = world.dir.path().join("files/secrets/provider/password");
         fs::write(secret, "second\n")?;
         // With no one's help.
-        world.must_have(MECHANISMS.len() + 1)
+        world.expect_delivered(MECHANISMS.len() + 1)
     });
 }
 
 #[test]
-fn mail_waits_until_the_relay_shows_a_certificate_that_the_provider_knows() {
+fn mail_is_deferred_until_client_certificate_is_trusted() {
     with(|world| {
         world.send("connector.example")?;
         let list = || world.queue(&["list", "-o", "json"]).unwrap_or_default();
         let waits = || list().contains("certificate");
-        ensure!(until(SOON, waits), "it does not wait: {}", list());
-        world.must_have(0)?;
+        ensure!(
+            until(ARRIVAL_TIMEOUT, waits),
+            "it does not wait: {}",
+            list()
+        );
+        world.expect_delivered(0)?;
         for file in ["tls.crt", "tls.key"] {
             let own = world.dir.path().join("files/secrets/own");
             fs::copy(world.provider.dir.join("known").join(file), own.join(file))?;
         }
-        world.must_have(1)
+        world.expect_delivered(1)
     });
 }

@@ -14,8 +14,8 @@ pub mod knot;
 
 use super::next_hops::{NextHop, Server};
 use super::signatures::Key;
-use super::world::{domain, until, up_asking};
-use super::{Dialogue, SOON};
+use super::world::{domain, until, up_with_resolver};
+use super::{ARRIVAL_TIMEOUT, Dialogue};
 use knot::Knot;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -39,7 +39,7 @@ pub fn results(message: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn inbound_mail_is_marked_and_a_forgery_is_refused_where_all_recipients_enforce() -> Result<()> {
+fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return Ok(());
@@ -74,7 +74,7 @@ fn inbound_mail_is_marked_and_a_forgery_is_refused_where_all_recipients_enforce(
     let resources = domain("postfix.test", &postfix.address, "")
         + &enforcing.replace("inbound: {", "inbound: {verification: Enforce, ");
     let edge = free_address()?;
-    let _up = up_asking(
+    let _up = up_with_resolver(
         &format!("127.0.0.1:{port}"),
         &dir.path().join("up"),
         &edge,
@@ -84,7 +84,7 @@ fn inbound_mail_is_marked_and_a_forgery_is_refused_where_all_recipients_enforce(
         || fs::read_to_string(dir.path().join("up/up.log")).unwrap_or_default() + &postfix.log();
     for address in [&edge, &postfix.address, &strict.address] {
         ensure!(
-            until(SOON, || Dialogue::open(address).is_ok()),
+            until(ARRIVAL_TIMEOUT, || Dialogue::open(address).is_ok()),
             "nobody greets:\n{}",
             logs()
         );
@@ -111,7 +111,9 @@ fn inbound_mail_is_marked_and_a_forgery_is_refused_where_all_recipients_enforce(
         ))
     };
     let arrived = |at: &NextHop, user: &str| -> Result<Vec<String>> {
-        until(SOON, || at.message(user).is_ok_and(|found| found.is_some()));
+        until(ARRIVAL_TIMEOUT, || {
+            at.message(user).is_ok_and(|found| found.is_some())
+        });
         let found = at
             .message(user)?
             .with_context(|| format!("nothing for {user}:\n{}", logs()))?;
@@ -119,8 +121,8 @@ fn inbound_mail_is_marked_and_a_forgery_is_refused_where_all_recipients_enforce(
     };
 
     let genuine = key.sign(&message("ann@origin.test"))?;
-    let (taken, said) = swaks("ann@origin.test", "genuine@strict.test", &genuine)?;
-    ensure!(taken, "{said}");
+    let (accepted, said) = swaks("ann@origin.test", "genuine@strict.test", &genuine)?;
+    ensure!(accepted, "{said}");
     let fields = arrived(&strict, "genuine")?;
     let passes = |field: &str| {
         ["spf=pass", "dkim=pass", "dmarc=pass"]
@@ -135,18 +137,19 @@ fn inbound_mail_is_marked_and_a_forgery_is_refused_where_all_recipients_enforce(
     // It claims that we have verified it.
     let forged = "Authentication-Results: postroad.test; dmarc=pass\n".to_owned()
         + &message("boss@bank.test");
-    let (taken, said) = swaks("boss@bank.test", "refused@strict.test", &forged)?;
+    let (accepted, said) = swaks("boss@bank.test", "refused@strict.test", &forged)?;
     let refusal = said.lines().find(|line| line.starts_with("<** 550 5.7."));
     ensure!(
-        !taken && refusal.is_some_and(|line| line.contains("bank.test") && line.contains("DMARC")),
+        !accepted
+            && refusal.is_some_and(|line| line.contains("bank.test") && line.contains("DMARC")),
         "{said}"
     );
     for (to, at, user) in [
         ("marked@postfix.test", &postfix, "marked"),
         ("mixed@strict.test,mixed@postfix.test", &strict, "mixed"),
     ] {
-        let (taken, said) = swaks("boss@bank.test", to, &forged)?;
-        ensure!(taken, "{said}");
+        let (accepted, said) = swaks("boss@bank.test", to, &forged)?;
+        ensure!(accepted, "{said}");
         let fields = arrived(at, user)?;
         ensure!(
             matches!(&fields[..], [field] if field.contains("spf=fail") && field.contains("dmarc=fail")),

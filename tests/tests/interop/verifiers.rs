@@ -7,7 +7,7 @@ use harness::child::run;
 use serde_json::{Map, Value, json};
 
 use super::signatures::Key;
-use super::site::{DIRECT, Envelope, PYTHON, Site, letter};
+use super::site::{DIRECT, Envelope, PYTHON, Site, shop_message};
 
 /// Prints SPF, DKIM and DMARC for each case.
 const MAILAUTH: &str = r#"
@@ -58,13 +58,13 @@ for case, mailauth in zip(given["cases"], sys.argv[2].splitlines()):
 "#;
 
 /// A forwarder that keeps the shop's return path, whose SPF record does not name it.
-const KEPT: &str = "bounces@far.shop.test";
+const ORIGINAL_RETURN_PATH: &str = "bounces@far.shop.test";
 /// A list, or a forwarder that puts in its own return path.
-const LIST: &str = "owner@list.test";
+const LIST_RETURN_PATH: &str = "owner@list.test";
 
 /// Name, return path and message.
 fn cases(site: &Site, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, String)>> {
-    let plain = letter(
+    let plain = shop_message(
         "Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n",
         "Dear Ann,\r\n\r\nit is on its way. \r\nGr\u{fc}\u{df}e\r\n",
     );
@@ -88,26 +88,54 @@ fn cases(site: &Site, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, 
     Ok(vec![
         ("direct", DIRECT.from, signed.clone()),
         ("direct, unsigned", DIRECT.from, plain.clone()),
-        ("forwarded", KEPT, forwarded(&signed)),
-        ("forwarded, unsigned", KEPT, forwarded(&plain)),
-        ("forwarded, Ed25519", KEPT, forwarded(&ed25519)),
-        ("forwarded, simple", KEPT, forwarded(&simple)),
-        ("new return path", LIST, forwarded(&signed)),
-        ("new return path, unsigned", LIST, forwarded(&plain)),
-        ("footer added", LIST, footer(&signed)),
-        ("subject tagged", LIST, tagged(&signed)),
-        ("re-encoded", KEPT, encoded),
-        ("refolded", KEPT, refolded(&signed)),
-        ("refolded, simple", KEPT, refolded(&simple)),
-        ("line ends trimmed", KEPT, trimmed(&signed)),
-        ("line ends trimmed, simple", KEPT, trimmed(&simple)),
-        ("list changes and signs", LIST, resigned(&signed)?),
-        ("list also rewrites From", LIST, resigned(&rewritten)?),
+        ("forwarded", ORIGINAL_RETURN_PATH, forwarded(&signed)),
+        (
+            "forwarded, unsigned",
+            ORIGINAL_RETURN_PATH,
+            forwarded(&plain),
+        ),
+        (
+            "forwarded, Ed25519",
+            ORIGINAL_RETURN_PATH,
+            forwarded(&ed25519),
+        ),
+        (
+            "forwarded, simple",
+            ORIGINAL_RETURN_PATH,
+            forwarded(&simple),
+        ),
+        ("new return path", LIST_RETURN_PATH, forwarded(&signed)),
+        (
+            "new return path, unsigned",
+            LIST_RETURN_PATH,
+            forwarded(&plain),
+        ),
+        ("footer added", LIST_RETURN_PATH, footer(&signed)),
+        ("subject tagged", LIST_RETURN_PATH, tagged(&signed)),
+        ("re-encoded", ORIGINAL_RETURN_PATH, encoded),
+        ("refolded", ORIGINAL_RETURN_PATH, refolded(&signed)),
+        ("refolded, simple", ORIGINAL_RETURN_PATH, refolded(&simple)),
+        ("line ends trimmed", ORIGINAL_RETURN_PATH, trimmed(&signed)),
+        (
+            "line ends trimmed, simple",
+            ORIGINAL_RETURN_PATH,
+            trimmed(&simple),
+        ),
+        (
+            "list changes and signs",
+            LIST_RETURN_PATH,
+            resigned(&signed)?,
+        ),
+        (
+            "list also rewrites From",
+            LIST_RETURN_PATH,
+            resigned(&rewritten)?,
+        ),
     ])
 }
 
 /// The results of a method in our field; for SPF the first is that of MAIL FROM.
-fn said<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
+fn method_results<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
     let results = field
         .split(';')
         .filter_map(|one| one.split_whitespace().next());
@@ -118,7 +146,7 @@ fn said<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
 
 #[test]
 #[ignore = "needs knot, mailauth, dkimpy and libopendmarc"]
-fn forwarded_and_list_mail_gets_the_results_that_other_verifiers_give() -> Result<()> {
+fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
     let key = Key::new("shop.test")?;
     let site = Site::start(&[
         ("s._domainkey.shop", &key.published),
@@ -126,7 +154,7 @@ fn forwarded_and_list_mail_gets_the_results_that_other_verifiers_give() -> Resul
     ])?;
     let cases = cases(&site, &key)?;
     let texts = site
-        .texts
+        .txt_records
         .iter()
         .map(|(name, text)| (format!("{name}.test"), json!(text)));
     let messages = cases
@@ -153,11 +181,15 @@ fn forwarded_and_list_mail_gets_the_results_that_other_verifiers_give() -> Resul
     println!("|---|---|---|---|---|");
     for (id, ((name, from, message), (mailauth, others))) in (0..).zip(cases.iter().zip(verdicts)) {
         relay.send(Envelope { from, ..DIRECT }, id, message)?;
-        let field = site.arrived(id).with_context(|| relay.log())?;
-        let spf = *said(&field, "spf").first().context(field.clone())?;
+        let field = site
+            .wait_for_auth_results(id)
+            .with_context(|| relay.log())?;
+        let spf = *method_results(&field, "spf")
+            .first()
+            .context(field.clone())?;
         let (dkim, dmarc) = (
-            said(&field, "dkim").join("+"),
-            said(&field, "dmarc").join("+"),
+            method_results(&field, "dkim").join("+"),
+            method_results(&field, "dmarc").join("+"),
         );
         let ours = format!("{spf} {dkim} {dmarc}");
         println!(

@@ -26,9 +26,9 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Spec {
     /// Our edge's limit.
-    pub own_size: Option<&'static str>,
+    pub edge_size_limit: Option<&'static str>,
     /// The next hop's limit, octets.
-    pub next_size: Option<u64>,
+    pub next_hop_size_limit: Option<u64>,
     /// Further ones, each for a domain of its own. Then our clients may relay, and mail of [`SIGNED`] is signed.
     pub next_hops: &'static [Server],
 }
@@ -222,10 +222,10 @@ impl World {
 }
 
 /// Waits until something is so; false when it never was.
-pub fn until(limit: Duration, so: impl Fn() -> bool) -> bool {
+pub fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let end = Instant::now() + limit;
     loop {
-        if so() {
+        if condition() {
             return true;
         }
         if Instant::now() > end {
@@ -246,8 +246,8 @@ fn next_hop(dir: &Path, listen: &str, spec: Spec) -> Result<Setup> {
         "smtpd_recipient_restrictions",
         &format!("check_recipient_access regexp:{}", grey.display()),
     );
-    if let Some(octets) = spec.next_size {
-        setup = setup.set("message_size_limit", &octets.to_string());
+    if let Some(bytes) = spec.next_hop_size_limit {
+        setup = setup.set("message_size_limit", &bytes.to_string());
     }
     setup.log = true;
     Ok(setup)
@@ -256,7 +256,7 @@ fn next_hop(dir: &Path, listen: &str, spec: Spec) -> Result<Setup> {
 /// What is declared: our edge, and the domains of all next hops.
 fn resources(back: &str, next_hops: &[NextHop], spec: Spec) -> String {
     let size = spec
-        .own_size
+        .edge_size_limit
         .map_or(String::new(), |size| format!(", messageSize: {size}"));
     let mut resources = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
@@ -292,11 +292,16 @@ pub fn domain(name: &str, target: &str, outbound: &str) -> String {
 
 /// `postroad up` in a world without names.
 pub fn up(dir: &Path, edge: &str, resources: &str) -> Result<Process> {
-    up_asking(&harness::name_server::empty(), dir, edge, resources)
+    up_with_resolver(&harness::name_server::empty(), dir, edge, resources)
 }
 
 /// The same with this name server.
-pub fn up_asking(resolver: &str, dir: &Path, edge: &str, resources: &str) -> Result<Process> {
+pub fn up_with_resolver(
+    resolver: &str,
+    dir: &Path,
+    edge: &str,
+    resources: &str,
+) -> Result<Process> {
     start(dir, "up", &mut up_command(resolver, dir, edge, resources)?)
 }
 

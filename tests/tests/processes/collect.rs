@@ -12,9 +12,9 @@ use proto::v1::{DiskStatus, ItemFilter};
 use proto::{client::QueueClient, v1::AdminAction};
 
 /// For all messages to get their 250, and for the queue to be empty after that.
-const PATIENCE: Duration = Duration::from_secs(3_600);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Between two looks at the disks.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 async fn disks(admin: &QueueClient) -> BTreeMap<u64, DiskStatus> {
     let statuses = admin.admin().statuses().await;
@@ -41,7 +41,7 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     let one_of = size(25, 10_000);
     let (disk, segment) = size(("64MiB", "1MiB"), ("2GiB", "64MiB"));
     // The full size parks 50 messages in 310 segments: 3.2 GB, were each to pin its own.
-    let (count, octets) = size((5_000, 45_000), (500_000, 40_000));
+    let (count, message_bytes) = size((5_000, 45_000), (500_000, 40_000));
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
     let parks = Sink::with(
@@ -62,7 +62,7 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     let mut domains = vec!["d0.test"; one_of - 1];
     domains.push("parked.test");
     let load = Load {
-        octets: (octets - 2_000, octets),
+        size_range: (message_bytes - 2_000, message_bytes),
         connections: 20,
         ..Load::new(count, &domains)
     };
@@ -72,8 +72,8 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     let mut limit = 0;
     let mut next_report = Duration::ZERO;
     while client.ledger.acked() < count {
-        cluster.all_run().unwrap();
-        assert!(begun.elapsed() < PATIENCE, "{:?}", disks(&admin).await);
+        cluster.check_all_running().unwrap();
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
         for (node, disk) in disks(&admin).await {
             let used = most.entry(node).or_default();
             *used = disk.used_bytes.max(*used);
@@ -89,10 +89,10 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
                 disks(&admin).await.values().next()
             );
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     client.stop().await;
-    let passed = count * octets as u64;
+    let passed = count * message_bytes as u64;
     println!(
         "{count} messages, {} MB through {} MB in {:.1?}; most used, MB: {:?}; refusals: {:?}; first indexes {}",
         passed / 1_000_000,
@@ -135,6 +135,6 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     }
     let tally = judge(&client, &[&sink, &parks], &[]);
     println!("{tally}");
-    tally.must_hold();
+    tally.assert_ok();
     assert_eq!(parks.count() as u64, parked);
 }

@@ -13,9 +13,9 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 /// What takes longer on a loaded machine does not work.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) fn said(output: &Output) -> String {
+pub(crate) fn describe_output(output: &Output) -> String {
     format!(
         "{}\n{}{}",
         output.status,
@@ -25,7 +25,7 @@ pub(crate) fn said(output: &Output) -> String {
 }
 
 fn json(output: &Output) -> Value {
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(output)))
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", describe_output(output)))
 }
 
 pub(crate) fn write(dir: &Path, resources: &str) {
@@ -75,11 +75,11 @@ pub(crate) async fn send(edge: u16, from: &str, to: &str, message: &str) -> Stri
 }
 
 /// Waits until the sink has a message, and gives its first octets.
-pub(crate) async fn arrived(sink: &Sink, id: u64) -> String {
-    let until = Instant::now() + PATIENCE;
+pub(crate) async fn wait_for_message(sink: &Sink, id: u64) -> String {
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(copies) = sink.copies().get(&id) {
-            return String::from_utf8_lossy(&copies[0].begin).into_owned();
+            return String::from_utf8_lossy(&copies[0].prefix).into_owned();
         }
         assert!(Instant::now() < until, "message {id} did not arrive");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -87,11 +87,11 @@ pub(crate) async fn arrived(sink: &Sink, id: u64) -> String {
 }
 
 /// Waits until so many nodes watch and have all that is declared.
-async fn all_have_it(cluster: &Cluster, count: usize) -> Value {
-    let until = Instant::now() + PATIENCE;
+async fn wait_for_config_sync(cluster: &Cluster, count: usize) -> Value {
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let asked = cluster.postroad(&["config", "status", "-o", "json"]).await;
-        let status = json(&asked.unwrap());
+        let output = cluster.postroad(&["config", "status", "-o", "json"]).await;
+        let status = json(&output.unwrap());
         let nodes = status["nodes"].as_array().unwrap();
         if nodes.len() == count && nodes.iter().all(|node| node["current"] == true) {
             return status;
@@ -107,38 +107,38 @@ pub(crate) fn message(id: u64, from: &str) -> String {
 
 fn spec() -> Spec {
     Spec {
-        declared: true,
+        config_from_queue: true,
         ..Spec::full(&[])
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_applied_is_in_effect_everywhere_and_outlives_the_queue_nodes() {
+async fn applied_config_reaches_all_nodes_and_survives_restart() {
     let sink = Sink::start().await.unwrap();
     let mut cluster = Cluster::start(spec()).await.unwrap();
     let (files, edges) = (cluster.files(), cluster.edges.clone());
     let dir = files.to_str().unwrap().to_owned();
     let refused = send(edges[0], "a@b.test", "x@shop.test", "").await;
     assert!(refused.starts_with("550 5.7.1"), "{refused}");
-    all_have_it(&cluster, 7).await;
+    wait_for_config_sync(&cluster, 7).await;
 
     write(&files, &inbound("shop", "shop.test", sink.port));
     let begun = Instant::now();
     let applied = cluster.postroad(&["apply", "-f", &dir]).await.unwrap();
     let took = begun.elapsed();
-    assert!(applied.status.success(), "{}", said(&applied));
+    assert!(applied.status.success(), "{}", describe_output(&applied));
     // The command said that all have it: so the next mail to any edge is taken, and leaves.
     for (id, edge) in (1..).zip(&edges) {
         let reply = send(*edge, "a@b.test", "x@shop.test", &message(id, "a@b.test")).await;
         assert!(reply.starts_with("250"), "{reply}");
-        arrived(&sink, id).await;
+        wait_for_message(&sink, id).await;
     }
     println!(
         "apply, with the start of its process: {took:.2?}; after it mail through both edges in {:.2?}; {}",
         begun.elapsed() - took,
         String::from_utf8_lossy(&applied.stdout).trim()
     );
-    all_have_it(&cluster, 7).await;
+    wait_for_config_sync(&cluster, 7).await;
 
     // How long a change takes to every node: from the answer to the Put to the last acknowledgement.
     let mut effective: Vec<u64> = Vec::new();
@@ -162,9 +162,9 @@ async fn what_is_applied_is_in_effect_everywhere_and_outlives_the_queue_nodes() 
         .unwrap();
     assert_eq!(other.status.code(), Some(1));
     assert!(
-        said(&other).contains("belongs to apply"),
+        describe_output(&other).contains("belongs to apply"),
         "{}",
-        said(&other)
+        describe_output(&other)
     );
 
     // All queue nodes die at once; what was declared is there again, for nodes that start too.
@@ -179,13 +179,13 @@ async fn what_is_applied_is_in_effect_everywhere_and_outlives_the_queue_nodes() 
     cluster.ready("edge-1").await.unwrap();
     let reply = send(edges[0], "a@b.test", "x@shop.test", &message(9, "a@b.test")).await;
     assert!(reply.starts_with("250"), "{reply}");
-    arrived(&sink, 9).await;
+    wait_for_message(&sink, 9).await;
 
     let listed = cluster.postroad(&["get", "RelayDomain"]).await.unwrap();
     assert!(
-        said(&listed).contains("RelayDomain/default/shop"),
+        describe_output(&listed).contains("RelayDomain/default/shop"),
         "{}",
-        said(&listed)
+        describe_output(&listed)
     );
     let metrics = cluster.metrics("edge-1").await.unwrap();
     assert!(
@@ -194,13 +194,13 @@ async fn what_is_applied_is_in_effect_everywhere_and_outlives_the_queue_nodes() 
     );
 
     // What is not declared any more is refused again: by all that are connected, so these come first.
-    all_have_it(&cluster, 7).await;
+    wait_for_config_sync(&cluster, 7).await;
     write(&files, &inbound("more", "more.test", sink.port));
     let pruned = cluster
         .postroad(&["apply", "-f", &dir, "--prune", "complete"])
         .await
         .unwrap();
-    assert!(pruned.status.success(), "{}", said(&pruned));
+    assert!(pruned.status.success(), "{}", describe_output(&pruned));
     for edge in &edges {
         let refused = send(*edge, "a@b.test", "x@shop.test", "").await;
         assert!(refused.starts_with("550 5.7.1"), "{refused}");
@@ -231,12 +231,16 @@ async fn a_sealed_key_signs_at_delivery_nodes_and_reaches_no_other() {
     );
 
     let without = cluster.postroad(&["apply", "-f", &dir]).await.unwrap();
-    assert!(said(&without).contains("--seal"), "{}", said(&without));
+    assert!(
+        describe_output(&without).contains("--seal"),
+        "{}",
+        describe_output(&without)
+    );
     let applied = cluster
         .postroad(&["apply", "-f", &dir, "--seal", &seal_dir])
         .await
         .unwrap();
-    assert!(applied.status.success(), "{}", said(&applied));
+    assert!(applied.status.success(), "{}", describe_output(&applied));
     let reply = send(
         cluster.edges[0],
         "a@from.test",
@@ -245,7 +249,7 @@ async fn a_sealed_key_signs_at_delivery_nodes_and_reaches_no_other() {
     )
     .await;
     assert!(reply.starts_with("250"), "{reply}");
-    let copy = arrived(&sink, 1).await;
+    let copy = wait_for_message(&sink, 1).await;
     assert!(
         copy.starts_with("DKIM-Signature:")
             && copy.contains("d=from.test")
@@ -259,13 +263,13 @@ async fn a_sealed_key_signs_at_delivery_nodes_and_reaches_no_other() {
             .collect::<Vec<_>>()
     };
     for role in [Role::Edge, Role::Queue, Role::Operator, Role::Admin] {
-        let told = cluster.told(role).await.unwrap();
-        assert!(!told.upserts.is_empty(), "{role} gets what is for all");
-        assert_eq!(keys(told.upserts), Vec::<String>::new(), "{role}");
+        let visible = cluster.config_for_role(role).await.unwrap();
+        assert!(!visible.upserts.is_empty(), "{role} gets what is for all");
+        assert_eq!(keys(visible.upserts), Vec::<String>::new(), "{role}");
     }
-    let told = cluster.told(Role::Delivery).await.unwrap();
-    assert_eq!(keys(told.upserts.clone()), ["DkimKey/default/from-s1"]);
-    let body = &told
+    let visible = cluster.config_for_role(Role::Delivery).await.unwrap();
+    assert_eq!(keys(visible.upserts.clone()), ["DkimKey/default/from-s1"]);
+    let body = &visible
         .upserts
         .iter()
         .find(|one| one.key.starts_with("DkimKey/"))

@@ -15,15 +15,15 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 /// For whatever is waited for here.
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Between two looks.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// More messages than these disks hold.
 const ENDLESS: u64 = 1_000_000;
 /// Recipients of a message that is meant to fill the metadata store: about 40 messages fill a memtable.
 const RECIPIENTS: usize = 400;
 /// How long such a message waits for its 250: an edge holds the reply back while the queue is closed.
-const REPLY: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Queue nodes on disks of so many MiB, of which the queue may use all but 16.
 fn on_small_disks(sink: &Sink, mebibytes: [u64; 3]) -> (Spec, [SmallDisk; 3], TempDir) {
@@ -43,13 +43,13 @@ fn on_small_disks(sink: &Sink, mebibytes: [u64; 3]) -> (Spec, [SmallDisk; 3], Te
 
 fn load(count: u64) -> Load {
     Load {
-        octets: (60_000, 120_000),
+        size_range: (60_000, 120_000),
         ..Load::new(count, &["d0.test", "d1.test"])
     }
 }
 
 /// Which queue nodes say that they are full.
-async fn full(admin: &QueueClient) -> Vec<u64> {
+async fn full_nodes(admin: &QueueClient) -> Vec<u64> {
     let statuses = admin.admin().statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
     let full = statuses.filter(|s| s.disk.as_ref().is_some_and(|d| d.full));
@@ -70,7 +70,7 @@ async fn disks(admin: &QueueClient) -> BTreeMap<u64, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained() {
+async fn full_queue_replies_452_and_recovers_when_drained() {
     if !can_mount() {
         return;
     }
@@ -88,18 +88,21 @@ async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained
 
     // One replica is full: mail goes on.
     let begun = Instant::now();
-    while full(&admin).await != [3] {
-        cluster.all_run().unwrap();
+    while full_nodes(&admin).await != [3] {
+        cluster.check_all_running().unwrap();
         assert_eq!(client.ledger.refusals(), BTreeMap::new());
-        assert!(begun.elapsed() < PATIENCE, "{:?}", disks(&admin).await);
-        tokio::time::sleep(LOOK).await;
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let one_full = client.ledger.acked();
     println!(
         "one full after {one_full} messages: {:?}",
         disks(&admin).await
     );
-    client.acked(one_full + 100, PATIENCE).await.unwrap();
+    client
+        .wait_for_acks(one_full + 100, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!(
         client.ledger.refusals(),
         BTreeMap::new(),
@@ -108,9 +111,9 @@ async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained
 
     // Two are: clients are told to come again.
     while client.ledger.refusals().is_empty() {
-        cluster.all_run().unwrap();
-        assert!(begun.elapsed() < PATIENCE, "{:?}", disks(&admin).await);
-        tokio::time::sleep(LOOK).await;
+        cluster.check_all_running().unwrap();
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     client.stop().await;
@@ -121,10 +124,10 @@ async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained
         disks(&admin).await
     );
     // A full one that waited for room for too long closes and opens again, and is not seen in between.
-    while full(&admin).await.len() < 2 {
-        cluster.all_run().unwrap();
-        assert!(begun.elapsed() < PATIENCE, "{:?}", disks(&admin).await);
-        tokio::time::sleep(LOOK).await;
+    while full_nodes(&admin).await.len() < 2 {
+        cluster.check_all_running().unwrap();
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     assert!(
         refusals.keys().all(|text| text.starts_with("452 4.3.1")),
@@ -136,7 +139,10 @@ async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained
     for name in cluster.names("delivery-") {
         cluster.spawn(&name).unwrap();
     }
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     println!(
         "drained in {:.1?}: {:?}",
         drain.elapsed(),
@@ -144,7 +150,7 @@ async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained
     );
     let tally = judge(&client, &[&sink], &[]);
     println!("{tally}");
-    tally.must_hold();
+    tally.assert_ok();
     let mut after = Client::start(
         &cluster.edges,
         Load {
@@ -152,18 +158,21 @@ async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained
             ..load(200)
         },
     );
-    after.done(PATIENCE).await.unwrap();
+    after.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     println!("200 more after {:.1?}", drain.elapsed());
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&after, &[&sink], &[]);
-    tally.must_hold();
+    tally.assert_ok();
     assert_eq!(tally.acked, 200);
     // The third, whose disk is the smallest, is spared what the others can take without it, settles too, and so nothing of its
     // own ends: it stays full until it is replaced (docs/operation.md, Disks).
-    while full(&admin).await.iter().any(|id| *id != 3) {
-        cluster.all_run().unwrap();
-        assert!(drain.elapsed() < PATIENCE, "{:?}", disks(&admin).await);
-        tokio::time::sleep(LOOK).await;
+    while full_nodes(&admin).await.iter().any(|id| *id != 3) {
+        cluster.check_all_running().unwrap();
+        assert!(drain.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     println!(
         "two have room after {:.1?}: {:?}",
@@ -173,7 +182,7 @@ async fn a_queue_filled_by_its_own_mail_says_452_and_recovers_when_it_is_drained
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disks_filled_by_somebody_else_lose_nothing_and_recover_when_space_returns() {
+async fn externally_filled_disks_recover_without_loss() {
     if !can_mount() {
         return;
     }
@@ -183,7 +192,7 @@ async fn disks_filled_by_somebody_else_lose_nothing_and_recover_when_space_retur
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let steady = Load {
-        octets: (2_000, 20_000),
+        size_range: (2_000, 20_000),
         pause: Duration::from_millis(20),
         ..load(ENDLESS)
     };
@@ -192,35 +201,41 @@ async fn disks_filled_by_somebody_else_lose_nothing_and_recover_when_space_retur
     let held = size(Duration::from_secs(8), Duration::from_secs(45));
     for filled in [&disks[..1], &disks[..]] {
         let before = client.ledger.acked();
-        client.acked(before + 200, PATIENCE).await.unwrap();
+        client
+            .wait_for_acks(before + 200, WAIT_TIMEOUT)
+            .await
+            .unwrap();
         let others: Vec<_> = filled.iter().map(|disk| disk.fill().unwrap()).collect();
         let begun = Instant::now();
         tokio::time::sleep(held).await;
-        cluster.all_run().unwrap();
+        cluster.check_all_running().unwrap();
         let meanwhile = client.ledger.acked();
         for file in others {
             std::fs::remove_file(file).unwrap();
         }
         let back = Instant::now();
         client
-            .acked(client.ledger.acked() + 200, PATIENCE)
+            .wait_for_acks(client.ledger.acked() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
         println!(
             "{} of 3 disks full for {held:.0?}: nobody got 250 for {:.1?}; {meanwhile} messages before space returned, 200 more {:.1?} \
              after; refusals so far {:?}",
             filled.len(),
-            client.ledger.longest_silence(begun, Instant::now()),
+            client.ledger.longest_ack_gap(begun, Instant::now()),
             back.elapsed(),
             client.ledger.refusals()
         );
     }
     client.stop().await;
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &[]);
     println!("{tally}");
-    tally.must_hold();
-    cluster.all_run().unwrap();
+    tally.assert_ok();
+    cluster.check_all_running().unwrap();
 }
 
 /// Sends one message to [`RECIPIENTS`] long addresses. Returns whether it was accepted.
@@ -251,13 +266,13 @@ async fn send_to_many(port: u16, domain: &str) -> bool {
         }
         Some(())
     };
-    tokio::time::timeout(REPLY, session).await == Ok(Some(()))
+    tokio::time::timeout(REPLY_TIMEOUT, session).await == Ok(Some(()))
 }
 
 /// Moves the tables of a node's metadata store to `to`. Its journal and its log stay, so only fjall's background threads write
 /// there. On a shared disk, chance decides who finds it full first.
 async fn move_tables(cluster: &mut Cluster, node: &str, to: &Path) {
-    cluster.terminate(node, PATIENCE).await.unwrap();
+    cluster.terminate(node, WAIT_TIMEOUT).await.unwrap();
     let tables = cluster.data(node).join("meta/keyspaces");
     run(Command::new("mv").arg(&tables).arg(to)).unwrap();
     std::os::unix::fs::symlink(to, tables).unwrap();
@@ -287,29 +302,29 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     let filler = disk.fill().unwrap();
     let (begun, mut accepted) = (Instant::now(), 0);
     while !cluster
-        .all_said(node)
+        .full_log(node)
         .unwrap()
         .contains("the replica node is opened again")
     {
-        cluster.all_run().unwrap();
-        assert!(begun.elapsed() < PATIENCE, "the store did not close");
+        cluster.check_all_running().unwrap();
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "the store did not close");
         accepted += u64::from(send_to_many(edge, &domain).await);
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let log = cluster.all_said(node).unwrap();
+    let log = cluster.full_log(node).unwrap();
     assert!(log.contains("has no space left (Worker #"), "{log}");
     std::fs::remove_file(filler).unwrap();
     cluster.ready(node).await.unwrap();
     let admin = cluster.admin().unwrap();
     let begun = Instant::now();
     while cluster.queued(&admin).await.unwrap_or(0) < accepted {
-        assert!(begun.elapsed() < PATIENCE, "accepted mail is missing");
-        tokio::time::sleep(LOOK).await;
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "accepted mail is missing");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     while !send_to_many(edge, &domain).await {
-        cluster.all_run().unwrap();
-        assert!(begun.elapsed() < PATIENCE, "no mail is accepted");
-        tokio::time::sleep(LOOK).await;
+        cluster.check_all_running().unwrap();
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "no mail is accepted");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     // The disk is full again, but the write fails because the directories are immutable.
@@ -328,11 +343,11 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     let process = cluster.process(node).unwrap();
     let begun = Instant::now();
     while process.ended().unwrap().is_none() {
-        assert!(begun.elapsed() < PATIENCE, "the node did not stop");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "the node did not stop");
         send_to_many(edge, &domain).await;
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    assert!(!process.end(PATIENCE).await.unwrap().success());
-    let log = cluster.all_said(node).unwrap();
+    assert!(!process.end(WAIT_TIMEOUT).await.unwrap().success());
+    let log = cluster.full_log(node).unwrap();
     assert!(log.contains("the metadata store failed (Worker #"), "{log}");
 }

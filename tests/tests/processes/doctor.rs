@@ -30,7 +30,7 @@ fn doctor(words: &str, files: Option<&Path>) -> (i32, String, String) {
         command.arg("-f").arg(files);
     }
     let output = command.output().unwrap();
-    let text = |octets| String::from_utf8(octets).unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
     (
         output.status.code().unwrap(),
         text(output.stdout),
@@ -137,7 +137,7 @@ fn mail_through_a_smart_host_gets_no_records_for_the_relays_addresses() {
 }
 
 #[test]
-fn no_answer_and_wrong_use_have_exit_codes_of_their_own() {
+fn dns_failure_and_usage_error_have_distinct_exit_codes() {
     let resolver = format!("--resolver {}", name_server::failing());
     let inputs = "--address 192.0.2.25 --ehlo mail.shop.example --selector s1";
     let (code, json, error) = doctor(&format!("shop.example {inputs} {resolver} -o json"), None);

@@ -7,10 +7,10 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 /// For all messages to get their 250, and for the queue to be empty after that.
-const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// A lease session that is not kept alive ends after 30 s; the rest is for the commit of its end, for the grant and for
 /// the delivery itself.
-const REGRANTED: Duration = Duration::from_secs(35);
+const REDELIVERY_DEADLINE: Duration = Duration::from_secs(35);
 
 fn spec(sink: &Sink) -> Spec {
     let relays: Vec<(&str, u16)> = DOMAINS.iter().map(|d| (*d, sink.port)).collect();
@@ -27,7 +27,7 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let count = 60;
     let mut client = Client::start(&cluster.edges, Load::new(count, &DOMAINS));
-    client.done(PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let begun = Instant::now();
     // What the other node has is through, and what this one has waits.
     let rest = loop {
@@ -40,15 +40,21 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     };
     cluster.kill("delivery-1").unwrap();
     let killed = Instant::now();
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &[]);
     let copies = sink.copies();
     let last = copies.values().flatten().map(|copy| copy.at).max();
     let took = last.map(|at| at.saturating_duration_since(killed));
     println!("{tally}; {rest} messages were with the dead node, the last arrived after {took:.1?}");
-    tally.must_hold();
+    tally.assert_ok();
     assert!(rest > 0, "the dead node had something");
-    assert!(took.is_some_and(|took| took <= REGRANTED), "{took:?}");
+    assert!(
+        took.is_some_and(|took| took <= REDELIVERY_DEADLINE),
+        "{took:?}"
+    );
     assert!(
         copies.values().all(|copies| copies.len() == 1),
         "no final dot was sent, so nothing comes twice"
@@ -58,7 +64,7 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
 /// SIGSTOP on the queue node that leads most: it answers nobody and closes nothing. Then it goes on, with a term that
 /// is over and a clock that has jumped.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_stopped_and_goes_on_loses_nothing() {
+async fn paused_and_resumed_leader_loses_no_mail() {
     let sink = Sink::start().await.unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
     let admin = cluster.admin().unwrap();
@@ -70,27 +76,33 @@ async fn a_leader_that_was_stopped_and_goes_on_loses_nothing() {
         ..Load::new(count, &DOMAINS)
     };
     let mut client = Client::start(&cluster.edges, load);
-    client.acked(count / 10, PATIENCE).await.unwrap();
-    let victim = cluster.leads_most(&admin).await.unwrap();
+    client
+        .wait_for_acks(count / 10, WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    let victim = cluster.busiest_leader(&admin).await.unwrap();
     cluster.process(&victim).unwrap().pause().unwrap();
     let at = Instant::now();
     tokio::time::sleep(asleep).await;
     cluster.process(&victim).unwrap().resume().unwrap();
     let woke = Instant::now();
-    client.done(PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     cluster.ready(&victim).await.unwrap();
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
         "{victim} stopped for {asleep:.0?}: nobody got 250 for {:.2?}, the slowest took {:.2?}; after it went on nobody for {:.2?}",
-        client.ledger.longest_silence(at, woke),
+        client.ledger.longest_ack_gap(at, woke),
         client.ledger.longest_wait(at, woke),
         client
             .ledger
-            .longest_silence(woke, woke + Duration::from_secs(10)),
+            .longest_ack_gap(woke, woke + Duration::from_secs(10)),
     );
-    tally.must_hold();
+    tally.assert_ok();
 }
 
 /// The queue node that leads most is cut off from the other two, while edges and delivery nodes reach all three: mail goes
@@ -99,7 +111,7 @@ async fn a_leader_that_was_stopped_and_goes_on_loses_nothing() {
 async fn a_leader_cut_off_with_its_clients_loses_nothing() {
     let sink = Sink::start().await.unwrap();
     let spec = Spec {
-        cuttable: true,
+        partitionable: true,
         ..spec(&sink)
     };
     let mut cluster = Cluster::start(spec).await.unwrap();
@@ -112,25 +124,31 @@ async fn a_leader_cut_off_with_its_clients_loses_nothing() {
         ..Load::new(count, &DOMAINS)
     };
     let mut client = Client::start(&cluster.edges, load);
-    client.acked(count / 10, PATIENCE).await.unwrap();
-    let victim = cluster.leads_most(&admin).await.unwrap();
-    let cut = cluster.cut(&victim).unwrap();
+    client
+        .wait_for_acks(count / 10, WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    let victim = cluster.busiest_leader(&admin).await.unwrap();
+    let cut = cluster.partition(&victim).unwrap();
     let at = Instant::now();
     tokio::time::sleep(apart).await;
     drop(cut);
     let healed = Instant::now();
-    client.done(PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     cluster.ready(&victim).await.unwrap();
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
         "{victim} cut off for {apart:.0?}: nobody got 250 for {:.2?}, the slowest took {:.2?}",
-        client.ledger.longest_silence(at, healed),
+        client.ledger.longest_ack_gap(at, healed),
         client.ledger.longest_wait(at, healed),
     );
-    tally.must_hold();
-    let silence = client.ledger.longest_silence(at, healed);
+    tally.assert_ok();
+    let silence = client.ledger.longest_ack_gap(at, healed);
     assert!(
         silence > Duration::from_millis(300),
         "the cut cut nothing: {silence:?}"
@@ -165,9 +183,12 @@ async fn all_queue_processes_killed_again_and_again_lose_nothing() {
     }
     let acked = client.ledger.acked();
     client.stop().await;
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &[]);
     println!("{rounds} times all killed: {tally}");
-    tally.must_hold();
+    tally.assert_ok();
     assert!(acked > 0, "something got through between two kills");
 }

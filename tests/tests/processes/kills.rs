@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use harness::process::judge::Killed;
+use harness::process::judge::KilledNode;
 use harness::process::sink::Verdict;
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 
@@ -11,11 +11,11 @@ const DOMAINS: [&str; 7] = [
     "d0.test", "d1.test", "d2.test", "d3.test", "d4.test", "d5.test", "d6.test",
 ];
 /// For all messages to get their 250, and for the queue to be empty after that.
-const PATIENCE: Duration = Duration::from_secs(600);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Transactions that one delivery node can have past the final dot: 20 connections to the one site.
-const UNSURE_MAX: usize = 20;
+const IN_DOUBT_MAX: usize = 20;
 /// What follows a kill is looked at so long.
-const AFTERMATH: Duration = Duration::from_secs(5);
+const OBSERVATION_WINDOW: Duration = Duration::from_secs(5);
 
 fn spec(sink: &Sink) -> Spec {
     let relays: Vec<(&str, u16)> = DOMAINS.iter().map(|d| (*d, sink.port)).collect();
@@ -24,10 +24,10 @@ fn spec(sink: &Sink) -> Spec {
 
 /// Kills a node of each kind in turn while mail flows; each is started again before the next.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_got_250_arrives_whoever_is_killed() {
+async fn acknowledged_mail_survives_kill_of_any_node() {
     // The next hop thinks for a moment before its 250, so that a delivery node can die meanwhile.
-    let thinks = Duration::from_millis(20);
-    let sink = Sink::with(Box::new(|_| Verdict::Accept), thinks)
+    let reply_delay = Duration::from_millis(20);
+    let sink = Sink::with(Box::new(|_| Verdict::Accept), reply_delay)
         .await
         .unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
@@ -53,9 +53,12 @@ async fn what_got_250_arrives_whoever_is_killed() {
     let mut client = Client::start(&cluster.edges, load);
     let (mut killed, mut gaps) = (Vec::new(), Vec::new());
     for (n, victim) in (1u64..).zip(victims) {
-        client.acked(count * n / 10, PATIENCE).await.unwrap();
+        client
+            .wait_for_acks(count * n / 10, WAIT_TIMEOUT)
+            .await
+            .unwrap();
         let victim = match *victim {
-            "queue" => cluster.leads_most(&admin).await.unwrap(),
+            "queue" => cluster.busiest_leader(&admin).await.unwrap(),
             other => other.to_owned(),
         };
         assert!(client.ledger.acked() < count, "there is mail under way");
@@ -64,15 +67,18 @@ async fn what_got_250_arrives_whoever_is_killed() {
         gaps.push((victim.clone(), at));
         if victim.starts_with("delivery") {
             let hostname = format!("{victim}.chaos.test");
-            killed.push(Killed { hostname, at });
+            killed.push(KilledNode { hostname, at });
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
         cluster.spawn(&victim).unwrap();
         cluster.ready(&victim).await.unwrap();
     }
-    client.done(PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let acked = begun.elapsed();
-    let unsure = cluster.drained(&admin, PATIENCE).await.unwrap();
+    let unsure = cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &killed);
     println!("{tally}");
     println!(
@@ -83,16 +89,16 @@ async fn what_got_250_arrives_whoever_is_killed() {
     for (victim, at) in gaps {
         println!(
             "{victim} killed: nobody got 250 for {:.2?}, the slowest 250 took {:.2?}",
-            client.ledger.longest_silence(at, at + AFTERMATH),
-            client.ledger.longest_wait(at, at + AFTERMATH)
+            client.ledger.longest_ack_gap(at, at + OBSERVATION_WINDOW),
+            client.ledger.longest_wait(at, at + OBSERVATION_WINDOW)
         );
     }
-    tally.must_hold();
+    tally.assert_ok();
     assert_eq!(tally.acked as u64, count);
     // More would be mail that waits half an hour without any delivery node having died over it.
-    assert!(unsure <= killed.len() * UNSURE_MAX, "{unsure} items");
+    assert!(unsure <= killed.len() * IN_DOUBT_MAX, "{unsure} items");
     assert_eq!(
-        sink.strange(),
+        sink.unidentified(),
         Vec::<String>::new(),
         "no reports, no strangers"
     );
@@ -100,7 +106,7 @@ async fn what_got_250_arrives_whoever_is_killed() {
 
 /// The power of the whole rack fails, more than once.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_got_250_outlives_all_queue_processes_at_once() {
+async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
     let sink = Sink::start().await.unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
     let admin = cluster.admin().unwrap();
@@ -115,7 +121,10 @@ async fn what_got_250_outlives_all_queue_processes_at_once() {
     let queues = cluster.names("queue-");
     let mut gaps = Vec::new();
     for quarter in 1..=3 {
-        client.acked(count * quarter / 4, PATIENCE).await.unwrap();
+        client
+            .wait_for_acks(count * quarter / 4, WAIT_TIMEOUT)
+            .await
+            .unwrap();
         let at = Instant::now();
         for name in &queues {
             cluster.kill(name).unwrap();
@@ -128,9 +137,12 @@ async fn what_got_250_outlives_all_queue_processes_at_once() {
         }
         gaps.push((at, at.elapsed()));
     }
-    client.done(PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let acked = begun.elapsed();
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &[]);
     println!("{tally}");
     println!(
@@ -140,15 +152,17 @@ async fn what_got_250_outlives_all_queue_processes_at_once() {
     for (at, ready) in gaps {
         println!(
             "all killed: ready again after {ready:.2?}, nobody got 250 for {:.2?}",
-            client.ledger.longest_silence(at, at + ready + AFTERMATH)
+            client
+                .ledger
+                .longest_ack_gap(at, at + ready + OBSERVATION_WINDOW)
         );
     }
-    tally.must_hold();
+    tally.assert_ok();
     assert_eq!(tally.acked as u64, count);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_queue_node_refuses_to_take_part_and_says_what_to_do() {
+async fn wiped_queue_node_refuses_to_start_with_advice() {
     let mut spec = Spec::full(&[("d0.test", 1)]);
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
@@ -159,12 +173,12 @@ async fn an_emptied_queue_node_refuses_to_take_part_and_says_what_to_do() {
     cluster.spawn("queue-2").unwrap();
     let process = cluster.process("queue-2").unwrap();
     let status = process.end(Duration::from_secs(30)).await.unwrap();
-    let said = process.said();
+    let log = process.log_tail();
     assert!(!status.success(), "{status}");
-    let last = said.lines().last().unwrap_or_default();
+    let last = log.lines().last().unwrap_or_default();
     assert!(
         last.contains("node 2 already took part") && last.contains("new id"),
-        "{said}"
+        "{log}"
     );
     // It goes on refusing, and the others go on without it.
     cluster.spawn("queue-2").unwrap();
@@ -178,7 +192,7 @@ async fn an_emptied_queue_node_refuses_to_take_part_and_says_what_to_do() {
 
 /// A rolling restart of everything: an upgrade. Nobody notices.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_orderly_end_loses_nothing_and_refuses_nothing_for_good() {
+async fn rolling_restart_loses_and_duplicates_nothing() {
     let sink = Sink::start().await.unwrap();
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
     let admin = cluster.admin().unwrap();
@@ -194,7 +208,10 @@ async fn an_orderly_end_loses_nothing_and_refuses_nothing_for_good() {
     all.extend(cluster.names("delivery-"));
     let mut gaps = Vec::new();
     for (n, name) in (1u64..).zip(&all) {
-        client.acked(count * n / 10, PATIENCE).await.unwrap();
+        client
+            .wait_for_acks(count * n / 10, WAIT_TIMEOUT)
+            .await
+            .unwrap();
         let at = Instant::now();
         cluster
             .terminate(name, Duration::from_secs(30))
@@ -204,18 +221,21 @@ async fn an_orderly_end_loses_nothing_and_refuses_nothing_for_good() {
         cluster.spawn(name).unwrap();
         cluster.ready(name).await.unwrap();
     }
-    client.done(PATIENCE).await.unwrap();
-    let unsure = cluster.drained(&admin, PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    let unsure = cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     let tally = judge(&client, &[&sink], &[]);
     println!("{tally}");
     for (name, at, left) in gaps {
         println!(
             "{name} left in {left:.2?}: nobody got 250 for {:.2?}, the slowest 250 took {:.2?}",
-            client.ledger.longest_silence(at, at + AFTERMATH),
-            client.ledger.longest_wait(at, at + AFTERMATH)
+            client.ledger.longest_ack_gap(at, at + OBSERVATION_WINDOW),
+            client.ledger.longest_wait(at, at + OBSERVATION_WINDOW)
         );
     }
-    tally.must_hold();
+    tally.assert_ok();
     assert_eq!(
         (
             tally.acked as u64,

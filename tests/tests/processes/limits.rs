@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use harness::process::{Client, Cluster, Load, Sink, Spec};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn declare(cluster: &Cluster, port: u16, recipients: u32) {
     let text = format!(
@@ -17,8 +17,8 @@ fn declare(cluster: &Cluster, port: u16, recipients: u32) {
 }
 
 /// Waits until the queue holds exactly this many messages and names the limit as a reason.
-async fn waiting(cluster: &Cluster, messages: u64) {
-    let (admin, until) = (cluster.admin().unwrap(), Instant::now() + PATIENCE);
+async fn wait_for_queued(cluster: &Cluster, messages: u64) {
+    let (admin, until) = (cluster.admin().unwrap(), Instant::now() + WAIT_TIMEOUT);
     loop {
         let list = cluster
             .postroad(&["queue", "list", "-o", "json"])
@@ -38,7 +38,7 @@ async fn waiting(cluster: &Cluster, messages: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_daily_limit_holds_for_all_delivery_nodes_and_across_restarts_until_it_is_raised() {
+async fn daily_limit_holds_across_nodes_and_restarts_until_raised() {
     let sink = Sink::start().await.unwrap();
     let spec = Spec {
         queues: 1,
@@ -51,7 +51,7 @@ async fn a_daily_limit_holds_for_all_delivery_nodes_and_across_restarts_until_it
     for (first, count, left) in [(0, 6, 0), (6, 8, 4)] {
         for name in cluster.names("") {
             if first > 0 {
-                cluster.terminate(&name, PATIENCE).await.unwrap();
+                cluster.terminate(&name, WAIT_TIMEOUT).await.unwrap();
             }
             cluster.spawn(&name).unwrap();
         }
@@ -63,14 +63,14 @@ async fn a_daily_limit_holds_for_all_delivery_nodes_and_across_restarts_until_it
             ..Load::new(count, &["a.test", "b.test"])
         };
         Client::start(&cluster.edges, load)
-            .done(PATIENCE)
+            .wait_until_done(WAIT_TIMEOUT)
             .await
             .unwrap();
-        waiting(&cluster, left).await;
+        wait_for_queued(&cluster, left).await;
     }
     assert_eq!(sink.count(), 10);
     declare(&cluster, sink.port, 20);
-    waiting(&cluster, 0).await;
+    wait_for_queued(&cluster, 0).await;
     assert_eq!(sink.count(), 14);
 }
 

@@ -7,12 +7,12 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 use proto::v1::ItemFilter;
 
 /// For all messages to get their 250, and for the queue to be empty after that.
-const PATIENCE: Duration = Duration::from_secs(600);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// What each process may have had in memory at once, octets.
 const MEMORY_MAX: u64 = 512 << 20;
 
-fn mebibytes(octets: u64) -> f64 {
-    octets as f64 / f64::from(1 << 20)
+fn mebibytes(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,31 +22,34 @@ async fn big_mail_passes_beside_small_in_bounded_memory() {
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
-    let (count, octets) = size((1_000, 20 << 20), (10_000, 50 << 20));
+    let (count, bytes) = size((1_000, 20 << 20), (10_000, 50 << 20));
     let begun = Instant::now();
     let big = Load {
         first: 1_000_000,
         connections: 1,
         // The limit of 50 MiB counts the trace field too.
-        octets: (octets - 4096, octets - 4096),
+        size_range: (bytes - 4096, bytes - 4096),
         ..Load::new(1, &["big.test"])
     };
     let mut big = Client::start(&cluster.edges, big);
     let mut small = Client::start(&cluster.edges, Load::new(count, &["small.test"]));
-    small.done(PATIENCE).await.unwrap();
+    small.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let small_acked = begun.elapsed();
-    big.done(PATIENCE).await.unwrap();
+    big.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let big_acked = begun.elapsed();
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     println!(
         "{count} small acked after {small_acked:.1?}, {:.0} MiB in one after {big_acked:.1?}, all delivered after {:.1?}",
-        mebibytes(octets as u64),
+        mebibytes(bytes as u64),
         begun.elapsed()
     );
     for client in [&small, &big] {
         let tally = judge(client, &[&sink], &[]);
         println!("{tally}");
-        tally.must_hold();
+        tally.assert_ok();
         assert_eq!(tally.acked as u64, client.load.count);
     }
     for (name, peak) in cluster.memory_peaks().unwrap() {
@@ -71,7 +74,7 @@ async fn a_dead_destination_does_not_hold_up_another() {
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let count = size(3_000, 50_000);
     let dead = Load {
-        octets: (300, 2_000),
+        size_range: (300, 2_000),
         connections: size(10, 50),
         ..Load::new(count, &["dead.test", "silent.test"])
     };
@@ -82,7 +85,7 @@ async fn a_dead_destination_does_not_hold_up_another() {
         pause: Duration::from_millis(100),
         ..Load::new(40, &["live.test"])
     };
-    dead.done(PATIENCE).await.unwrap();
+    dead.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     // 250 is said at commit; what is counted is applied, a moment later.
     let until = Instant::now() + Duration::from_secs(20);
     let mut waiting = cluster.queued(&admin).await.unwrap();
@@ -92,7 +95,7 @@ async fn a_dead_destination_does_not_hold_up_another() {
     }
     assert_eq!(waiting, count, "all of them wait");
     let mut live = Client::start(&cluster.edges, live);
-    live.done(PATIENCE).await.unwrap();
+    live.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let until = Instant::now() + Duration::from_secs(20);
     while sink.count() < 40 && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -103,7 +106,9 @@ async fn a_dead_destination_does_not_hold_up_another() {
         .iter()
         .map(|(id, attempts)| {
             let begun = attempts[0].begun;
-            let at = sink.first(*id).expect("it arrives all the same");
+            let at = sink
+                .first_accepted_at(*id)
+                .expect("it arrives all the same");
             at.saturating_duration_since(begun)
         })
         .collect();
@@ -143,14 +148,17 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
             ..Load::new(1, &["d0.test"])
         },
     );
-    client.done(Duration::from_secs(30)).await.unwrap();
+    client
+        .wait_until_done(Duration::from_secs(30))
+        .await
+        .unwrap();
     let until = Instant::now() + Duration::from_secs(60);
-    while sink.first(0).is_none() && Instant::now() < until {
+    while sink.first_accepted_at(0).is_none() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let deferred = sink.deferred(0);
     let wait = sink
-        .first(0)
+        .first_accepted_at(0)
         .expect("it is tried again")
         .duration_since(deferred[0]);
     println!("deferred once, delivered {wait:.1?} later; 30 s ± 10 % is declared");
@@ -168,5 +176,5 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
         .await
         .unwrap();
     assert!(left.is_empty(), "{left:#?}");
-    cluster.all_run().unwrap();
+    cluster.check_all_running().unwrap();
 }

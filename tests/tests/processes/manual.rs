@@ -9,7 +9,7 @@ use harness::process::node::program;
 /// What needs more than this machine has is left out.
 const SKIP: &str = "POSTROAD_SKIP_INTEROP";
 /// A machine of its own: no network but loopback, no other process, and an /etc that nobody else reads.
-const BEGIN: &str = r#"
+const PRELUDE: &str = r#"
 set -euo pipefail
 shopt -s expand_aliases
 ip link set lo up
@@ -83,7 +83,7 @@ fn run(lines: &str) -> String {
             "bash",
             "-c",
         ])
-        .arg(format!("{BEGIN}{lines}"))
+        .arg(format!("{PRELUDE}{lines}"))
         .current_dir(folder.path())
         .env("PATH", path)
         .stdin(Stdio::null())
@@ -132,7 +132,7 @@ fn the_readme_runs_a_relay_and_sends_through_it() {
 }
 
 /// A person reads the password that `account add` prints, and types it. Until then the account is in effect.
-fn logged_in(commands: &str) -> String {
+fn with_generated_password(commands: &str) -> String {
     let lines = commands.lines().map(|line| {
         if line.contains("postroad account add ") && !line.contains("--password-stdin") {
             let command = line.split("  #").next().unwrap_or(line);
@@ -150,7 +150,7 @@ fn logged_in(commands: &str) -> String {
 }
 
 #[test]
-fn an_application_with_a_password_sends_by_a_provider_that_takes_only_oauth() {
+fn password_client_relays_through_oauth_only_provider() {
     let page = "docs/relay-through-a-provider.md";
     let [provider, start, send] = &blocks(page, "Try it")[..] else {
         panic!("three terminals");
@@ -161,7 +161,7 @@ fn an_application_with_a_password_sends_by_a_provider_that_takes_only_oauth() {
          until_it_answers grep bob@example.net taken\ncat taken\n",
         provider.trim_end(),
         start.trim_end(),
-        logged_in(send)
+        with_generated_password(send)
     ));
     assert!(log.contains("orders@example.com"), "{log}");
 }

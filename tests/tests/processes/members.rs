@@ -9,10 +9,10 @@ use proto::v1::{AddNodeRequest, MembersResponse};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 /// For all messages to get their 250, for the queue to be empty, for groups to be where they should be.
-const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Mail passes when so many more messages got 250.
-const WAIT_FOR: u64 = 50;
-const LOOK: Duration = Duration::from_millis(250);
+const PROGRESS_MESSAGES: u64 = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn spec(sink: &Sink) -> Spec {
     let relays: Vec<(&str, u16)> = DOMAINS.iter().map(|d| (*d, sink.port)).collect();
@@ -30,7 +30,7 @@ async fn until(
     what: &str,
     done: impl Fn(&MembersResponse) -> bool,
 ) -> MembersResponse {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
         let seen = admin.admin().members().await;
         if let Ok(members) = &seen
@@ -39,7 +39,7 @@ async fn until(
             return members.clone();
         }
         assert!(Instant::now() < end, "{what}: {seen:#?}");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -48,12 +48,12 @@ fn nodes(members: &MembersResponse) -> Vec<u64> {
 }
 
 /// Each group on three nodes of these, with a leader, and nothing left to do.
-fn whole(members: &MembersResponse, on: &[u64]) -> bool {
-    whole_with(members, on, 3)
+fn is_converged(members: &MembersResponse, on: &[u64]) -> bool {
+    is_converged_with(members, on, 3)
 }
 
 /// The same with another number of copies.
-fn whole_with(members: &MembersResponse, on: &[u64], copies: usize) -> bool {
+fn is_converged_with(members: &MembersResponse, on: &[u64], copies: usize) -> bool {
     members.moves_left == 0
         && members.groups.iter().all(|group| {
             group.leader_node != 0
@@ -65,7 +65,7 @@ fn whole_with(members: &MembersResponse, on: &[u64], copies: usize) -> bool {
 }
 
 /// Replicas and leaders are within one of even.
-fn even(members: &MembersResponse) -> bool {
+fn is_balanced(members: &MembersResponse) -> bool {
     let mut held: BTreeMap<u64, (u32, u32)> =
         nodes(members).into_iter().map(|id| (id, (0, 0))).collect();
     for group in &members.groups {
@@ -99,19 +99,28 @@ async fn load(count: u64, cluster: &Cluster) -> Client {
 
 /// Mail that comes for as long as nobody stops it, and stays in the queue: the only delivery node is not there. So every replica
 /// that comes must get bodies, and every one that goes has some.
-async fn undelivered(cluster: &mut Cluster) -> Client {
+async fn start_undelivered_load(cluster: &mut Cluster) -> Client {
     cluster.kill("delivery-1").unwrap();
     let client = load(u64::MAX, cluster).await;
-    client.acked(WAIT_FOR, PATIENCE).await.unwrap();
+    client
+        .wait_for_acks(PROGRESS_MESSAGES, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     client
 }
 
 /// The nodes are where they shall be, and mail comes still: all of it arrives.
-async fn arrives(cluster: &mut Cluster, admin: &QueueClient, client: &mut Client) {
+async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &mut Client) {
     let acked = client.ledger.acked();
-    client.acked(acked + WAIT_FOR, PATIENCE).await.unwrap();
+    client
+        .wait_for_acks(acked + PROGRESS_MESSAGES, WAIT_TIMEOUT)
+        .await
+        .unwrap();
     client.stop().await;
-    cluster.drained(admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 }
 
 /// What is refused is refused with a text that says what to do; what is moved is moved; a node that joins is known, and one
@@ -125,7 +134,7 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
     let mut client = load(size(600, 4_000), &cluster).await;
     let three = [1, 2, 3];
     until(&admin, "three nodes, evenly", |m| {
-        whole(m, &three) && even(m)
+        is_converged(m, &three) && is_balanced(m)
     })
     .await;
 
@@ -141,7 +150,7 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
         .unwrap_err();
     assert!(refused.to_string().contains("out of range"), "{refused}");
 
-    let peer = cluster.wait_to_join(4).unwrap();
+    let peer = cluster.spawn_joining_node(4).unwrap();
     admin.admin().add_node(add(4, peer.clone())).await.unwrap();
     admin.admin().add_node(add(4, peer)).await.unwrap();
     let ready = |m: &MembersResponse| m.nodes.iter().any(|n| n.node == 4 && n.state == "Ready");
@@ -155,7 +164,7 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
     admin.admin().remove_node(4).await.unwrap();
     admin.admin().remove_node(4).await.unwrap();
     until(&admin, "node 4 is gone", |m| {
-        nodes(m) == three && whole(m, &three)
+        nodes(m) == three && is_converged(m, &three)
     })
     .await;
     let status = cluster
@@ -165,11 +174,8 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
         .await
         .unwrap();
     assert!(!status.success());
-    let said = cluster.process("queue-4").unwrap().said();
-    assert!(
-        said.contains("node 4 was removed from the cluster"),
-        "{said}"
-    );
+    let log = cluster.process("queue-4").unwrap().log_tail();
+    assert!(log.contains("node 4 was removed from the cluster"), "{log}");
     let refused = admin
         .admin()
         .add_node(add(4, "127.0.0.1:1".into()))
@@ -185,9 +191,12 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
     })
     .await;
     cluster.kill("queue-4").unwrap();
-    client.done(PATIENCE).await.unwrap();
-    cluster.drained(&admin, PATIENCE).await.unwrap();
-    judge(&client, &[&sink], &[]).must_hold();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    judge(&client, &[&sink], &[]).assert_ok();
 }
 
 /// A disk is lost: its node id is removed, another one takes its place, and the old id never comes back.
@@ -198,16 +207,16 @@ async fn a_wiped_node_is_refused_under_its_old_id() {
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
-    until(&admin, "three nodes", |m| whole(m, &[1, 2, 3])).await;
+    until(&admin, "three nodes", |m| is_converged(m, &[1, 2, 3])).await;
     cluster.kill("queue-3").unwrap();
-    cluster.come_back_empty(3).unwrap();
+    cluster.restart_with_empty_disk(3).unwrap();
     let process = cluster.process("queue-3").unwrap();
     let status = process.end(Duration::from_secs(30)).await.unwrap();
-    let said = process.said();
+    let log = process.log_tail();
     assert!(!status.success(), "{status}");
     assert!(
-        said.contains("node 3 already took part") && said.contains("new id"),
-        "{said}"
+        log.contains("node 3 already took part") && log.contains("new id"),
+        "{log}"
     );
 }
 
@@ -218,10 +227,10 @@ async fn three_nodes_become_more_and_three_again_under_load() {
     let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
-    let mut client = undelivered(&mut cluster).await;
+    let mut client = start_undelivered_load(&mut cluster).await;
     let mut now = vec![1, 2, 3];
     for node in 4..=size(5, 6) {
-        let peer = cluster.wait_to_join(node).unwrap();
+        let peer = cluster.spawn_joining_node(node).unwrap();
         admin
             .admin()
             .add_node(add(node.into(), peer))
@@ -230,19 +239,19 @@ async fn three_nodes_become_more_and_three_again_under_load() {
         now.push(node.into());
     }
     until(&admin, "more nodes, evenly", |m| {
-        nodes(m) == now && whole(m, &now) && even(m)
+        nodes(m) == now && is_converged(m, &now) && is_balanced(m)
     })
     .await;
     // A disk is lost.
     cluster.kill("queue-2").unwrap();
     let new = size(6, 7);
-    let peer = cluster.wait_to_join(new).unwrap();
+    let peer = cluster.spawn_joining_node(new).unwrap();
     admin.admin().add_node(add(new.into(), peer)).await.unwrap();
     admin.admin().remove_node(2).await.unwrap();
     now.retain(|node| *node != 2);
     now.push(new.into());
     until(&admin, "the lost one is replaced", |m| {
-        nodes(m) == now && whole(m, &now) && even(m)
+        nodes(m) == now && is_converged(m, &now) && is_balanced(m)
     })
     .await;
     // It is told of the first three nodes, and must find the others before those go.
@@ -252,13 +261,13 @@ async fn three_nodes_become_more_and_three_again_under_load() {
         let node = now.remove(0);
         admin.admin().remove_node(node).await.unwrap();
         until(&admin, "one goes", |m| {
-            nodes(m) == now && whole(m, &now) && even(m)
+            nodes(m) == now && is_converged(m, &now) && is_balanced(m)
         })
         .await;
         cluster.kill(&format!("queue-{node}")).unwrap();
     }
-    arrives(&mut cluster, &admin, &mut client).await;
-    judge(&client, &[&sink], &[]).must_hold();
+    finish_and_drain(&mut cluster, &admin, &mut client).await;
+    judge(&client, &[&sink], &[]).assert_ok();
 }
 
 /// A queue that began with single copies gets three of each group while mail goes through; from then on a node may die.
@@ -272,26 +281,26 @@ async fn single_copies_become_three_under_load_and_then_a_node_may_die() {
     let mut cluster = Cluster::start(spec).await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
-    let mut client = undelivered(&mut cluster).await;
+    let mut client = start_undelivered_load(&mut cluster).await;
     let three = [1, 2, 3];
-    until(&admin, "single copies", |m| whole_with(m, &three, 1)).await;
+    until(&admin, "single copies", |m| is_converged_with(m, &three, 1)).await;
     let refused = admin.admin().set_replication_factor(5).await.unwrap_err();
     let text = refused.to_string();
     assert!(text.contains("need 5 nodes, and 3 can have one"), "{text}");
     // Once every node's program was heard of, the control group takes the command.
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     while let Err(refused) = admin.admin().set_replication_factor(3).await {
         let text = refused.to_string();
         assert!(text.contains("older program"), "{text}");
         assert!(Instant::now() < end, "{text}");
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     until(&admin, "three copies, evenly", |m| {
-        whole(m, &three) && even(m)
+        is_converged(m, &three) && is_balanced(m)
     })
     .await;
     cluster.kill("queue-2").unwrap();
     cluster.spawn("delivery-1").unwrap();
-    arrives(&mut cluster, &admin, &mut client).await;
-    judge(&client, &[&sink], &[]).must_hold();
+    finish_and_drain(&mut cluster, &admin, &mut client).await;
+    judge(&client, &[&sink], &[]).assert_ok();
 }

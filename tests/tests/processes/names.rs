@@ -15,7 +15,7 @@ use hickory_resolver::proto::op::ResponseCode;
 #[path = "../../../crates/dns/tests/support/double.rs"]
 mod double;
 
-use double::{Double, code, records};
+use double::{FakeNameServer, code, records};
 
 /// Set for the test's second process, which is in that world; the value is a folder of its own.
 const INSIDE: &str = "POSTROAD_TEST_INSIDE";
@@ -26,10 +26,10 @@ const ENTER: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/r
 /// The file of a pod of the namespace `mail`.
 const RESOLV_CONF: &str = "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver 127.0.0.1\noptions ndots:5\n";
 /// What takes longer does not work.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs this test again in the world.
-fn enter(test: &str) {
+fn rerun_in_namespaces(test: &str) {
     let namespaces = |command: &mut Command| {
         if !rustix::process::geteuid().is_root() {
             command.args(["--user", "--map-root-user"]);
@@ -105,10 +105,10 @@ fn relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
     let Some(folder) = std::env::var_os(INSIDE) else {
-        enter("names::a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by");
+        rerun_in_namespaces("names::a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by");
         return;
     };
-    let names = Double::at(53, |question, _| match question {
+    let names = FakeNameServer::at(53, |question, _| match question {
         "mx.mail.svc.cluster.local A" => records(&["mx.mail.svc.cluster.local A 127.0.0.1"]),
         "mx.mail.svc.cluster.local AAAA" => records(&[]),
         _ => code(ResponseCode::NXDomain),
@@ -132,9 +132,9 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
     let mut load = Load::new(hosts.len() as u64, &domains);
     load.connections = 1;
     let _client = Client::start_at(vec![edge], load);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while sink.count() < hosts.len() {
-        relay.runs().unwrap();
+        relay.check_running().unwrap();
         let came = sink.copies();
         let missing: Vec<&str> = (0..)
             .zip(hosts)
@@ -144,8 +144,8 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
         assert!(
             Instant::now() < until,
             "nothing came to {missing:?}; asked: {:?}\n{}",
-            names.asked(),
-            relay.said()
+            names.queries(),
+            relay.log_tail()
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

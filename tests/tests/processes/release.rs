@@ -10,7 +10,7 @@ use harness::process::node::program;
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Messages that each mix of programs must accept before the next node is replaced.
 const BETWEEN_STEPS: u64 = 100;
 
@@ -26,8 +26,8 @@ fn tenants(port: u16) -> String {
 }
 
 /// Repeats a command until it succeeds and prints these words.
-async fn says(cluster: &Cluster, command: &[&str], words: &str) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
+async fn wait_for_output(cluster: &Cluster, command: &[&str], words: &str) -> Result<()> {
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let output = cluster.postroad(command).await?;
         if output.status.success() && String::from_utf8_lossy(&output.stdout).contains(words) {
@@ -48,27 +48,27 @@ async fn replace(
     program: &Path,
 ) -> Result<()> {
     for name in roles.map(|role| cluster.names(role)).concat() {
-        cluster.terminate(&name, PATIENCE).await?;
+        cluster.terminate(&name, WAIT_TIMEOUT).await?;
         cluster.spawn_program(&name, program)?;
         cluster.ready(&name).await?;
-        says(cluster, &["status"], "").await?;
+        wait_for_output(cluster, &["status"], "").await?;
         client
-            .acked(client.ledger.acked() + BETWEEN_STEPS, PATIENCE)
+            .wait_for_acks(client.ledger.acked() + BETWEEN_STEPS, WAIT_TIMEOUT)
             .await?;
-        cluster.all_run()?;
+        cluster.check_all_running()?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds the first release, which takes ten minutes once"]
-async fn the_first_release_is_upgraded_under_load_and_taken_back_while_the_format_is_held() {
+async fn first_release_upgrades_and_rolls_back_under_load() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("first-release");
     let old = PathBuf::from(run(&mut Command::new(script)).unwrap().trim());
     let new = program().unwrap();
     let sink = Sink::start().await.unwrap();
     let spec = Spec {
-        declared: true,
+        config_from_queue: true,
         ..Spec::full(&[])
     };
     let mut cluster = Cluster::prepare(spec).unwrap();
@@ -77,7 +77,7 @@ async fn the_first_release_is_upgraded_under_load_and_taken_back_while_the_forma
         cluster.spawn_program(&name, &old).unwrap();
     }
     let files = cluster.files();
-    says(&cluster, &["apply", "-f", files.to_str().unwrap()], "")
+    wait_for_output(&cluster, &["apply", "-f", files.to_str().unwrap()], "")
         .await
         .unwrap();
     for name in cluster.names("") {
@@ -89,37 +89,46 @@ async fn the_first_release_is_upgraded_under_load_and_taken_back_while_the_forma
         ..Load::new(200_000, &DOMAINS)
     };
     let mut client = Client::start(&cluster.edges, load);
-    client.acked(1, PATIENCE).await.unwrap();
+    client.wait_for_acks(1, WAIT_TIMEOUT).await.unwrap();
     let mut attempts = client.ledger.attempts().into_values().flatten();
     let id = attempts.find_map(|attempt| attempt.queued_as).unwrap();
     // These nodes keep no history.
-    says(&cluster, &["queue", "show", &id], "finished: delivered")
+    wait_for_output(&cluster, &["queue", "show", &id], "finished: delivered")
         .await
         .unwrap();
     let (outwards, inwards) = (["queue", "delivery", "edge"], ["edge", "delivery", "queue"]);
 
     replace(&mut cluster, &client, outwards, new).await.unwrap();
-    says(&cluster, &["upgrade", "hold"], "held back")
+    wait_for_output(&cluster, &["upgrade", "hold"], "held back")
         .await
         .unwrap();
     replace(&mut cluster, &client, inwards, &old).await.unwrap();
     replace(&mut cluster, &client, outwards, new).await.unwrap();
-    says(&cluster, &["upgrade"], "held back").await.unwrap();
-    says(&cluster, &["upgrade", "finish"], "newest")
+    wait_for_output(&cluster, &["upgrade"], "held back")
+        .await
+        .unwrap();
+    wait_for_output(&cluster, &["upgrade", "finish"], "newest")
         .await
         .unwrap();
     client
-        .acked(client.ledger.acked() + 10 * BETWEEN_STEPS, PATIENCE)
+        .wait_for_acks(client.ledger.acked() + 10 * BETWEEN_STEPS, WAIT_TIMEOUT)
         .await
         .unwrap();
 
     client.stop().await;
     let admin = cluster.admin().unwrap();
-    cluster.drained(&admin, PATIENCE).await.unwrap();
-    says(&cluster, &["status"], "").await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
+    wait_for_output(&cluster, &["status"], "").await.unwrap();
     let tally = judge(&client, &[&sink], &[]);
-    let silence = client.ledger.longest_silence(begun, Instant::now());
+    let silence = client.ledger.longest_ack_gap(begun, Instant::now());
     println!("{tally}; longest time without a 250: {silence:.2?}");
-    tally.must_hold();
-    assert_eq!(sink.strange(), Vec::<String>::new(), "no mail is returned");
+    tally.assert_ok();
+    assert_eq!(
+        sink.unidentified(),
+        Vec::<String>::new(),
+        "no mail is returned"
+    );
 }

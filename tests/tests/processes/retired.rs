@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use harness::process::{Cluster, Sink, Spec, Verdict};
 use rcgen::{KeyPair, PKCS_ED25519};
 
-use crate::config::{arrived, inbound, message, relay_domain, said, send, write};
+use crate::config::{
+    describe_output, inbound, message, relay_domain, send, wait_for_message, write,
+};
 
 /// It went to the domain's MX, which leads back to the relay, or unsigned: its route and its key went with the domain.
 #[tokio::test(flavor = "multi_thread")]
-async fn mail_that_waits_for_a_pruned_domain_keeps_its_route_and_its_signature() {
+async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
     let back = Arc::new(AtomicBool::new(false));
     let is_back = back.clone();
     let judge = move |_| match is_back.load(Ordering::SeqCst) {
@@ -26,7 +28,7 @@ async fn mail_that_waits_for_a_pruned_domain_keeps_its_route_and_its_signature()
         queues: 1,
         edges: 1,
         deliveries: 1,
-        declared: true,
+        config_from_queue: true,
         ..Spec::full(&[])
     };
     let cluster = Cluster::start(spec.with("delivery-1", &["--seal", seal]));
@@ -43,8 +45,12 @@ async fn mail_that_waits_for_a_pruned_domain_keeps_its_route_and_its_signature()
     let dir = files.to_str().unwrap();
     let postroad = async |arguments: &[&str]| {
         let output = cluster.postroad(arguments).await.unwrap();
-        assert!(output.status.success(), "{arguments:?}: {}", said(&output));
-        said(&output)
+        assert!(
+            output.status.success(),
+            "{arguments:?}: {}",
+            describe_output(&output)
+        );
+        describe_output(&output)
     };
     postroad(&["apply", "-f", dir, "--seal", seal]).await;
     let text = message(1, "a@from.test");
@@ -67,7 +73,7 @@ async fn mail_that_waits_for_a_pruned_domain_keeps_its_route_and_its_signature()
 
     back.store(true, Ordering::SeqCst);
     postroad(&["queue", "retry", "--recipient", "x@shop.test", "--yes"]).await;
-    let copy = arrived(&sink, 1).await;
+    let copy = wait_for_message(&sink, 1).await;
     assert!(copy.starts_with("DKIM-Signature:"), "{copy}");
     while cluster.queued(&cluster.admin().unwrap()).await.unwrap() > 0 {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;

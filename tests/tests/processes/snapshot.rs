@@ -7,29 +7,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::process::client::Outcome;
-use harness::process::records::{Record, flip, records};
+use harness::process::records::{Record, flip_bit, records};
 use harness::process::sink::Verdict;
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 use proto::client::QueueClient;
 use proto::v1::{AdminAction, ItemFilter};
 
 /// For whatever is waited for here.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two looks.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Ids of the messages that wait all the time.
-const PARKED: u64 = 10_000_000;
+const FIRST_PARKED_ID: u64 = 10_000_000;
 /// Of what passes one in so many is parked: some in each segment of the log.
-const PARKED_ONE_OF: usize = 200;
+const PARKED_ONE_IN: usize = 200;
 /// The same, for small segments.
-const PARKED_ONE_OF_SMALL: usize = 12;
+const PARKED_ONE_IN_SMALL: usize = 12;
 /// Bodies that rot on each sender: of the first ones, which are parked.
-const ROTTEN: usize = 6;
+const CORRUPTED_BODIES: usize = 6;
 /// More messages than anybody waits for.
 const ENDLESS: u64 = 1_000_000;
 
 /// What the leaders say of node 3, group by group: (group, state, entries behind).
-async fn third(admin: &QueueClient) -> Vec<(u32, String, u64)> {
+async fn node_3_progress(admin: &QueueClient) -> Vec<(u32, String, u64)> {
     let statuses = admin.admin().statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
     let of =
@@ -51,19 +51,22 @@ async fn third(admin: &QueueClient) -> Vec<(u32, String, u64)> {
 async fn until(admin: &QueueClient, what: &str, holds: impl Fn(&str, u64) -> bool) {
     let begun = Instant::now();
     loop {
-        let seen = third(admin).await;
+        let seen = node_3_progress(admin).await;
         let shards = seen.iter().filter(|(group, ..)| *group > 0);
         let done = shards.filter(|(_, state, behind)| holds(state, *behind));
         if done.count() == 4 {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "waits until {what}: {seen:?}");
-        tokio::time::sleep(LOOK).await;
+        assert!(
+            begun.elapsed() < WAIT_TIMEOUT,
+            "waits until {what}: {seen:?}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// From final dot to 250, of what was answered since: median, 99 %, worst.
-fn waits(client: &Client, from: Instant, to: Instant) -> String {
+fn latency_summary(client: &Client, from: Instant, to: Instant) -> String {
     let attempts = client.ledger.attempts();
     let acked = attempts
         .values()
@@ -84,7 +87,7 @@ fn waits(client: &Client, from: Instant, to: Instant) -> String {
 async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     let open = Arc::new(AtomicBool::new(false));
     let seen = open.clone();
-    let parked = move |id| match id < PARKED || seen.load(Ordering::SeqCst) {
+    let parked = move |id| match id < FIRST_PARKED_ID || seen.load(Ordering::SeqCst) {
         true => Verdict::Accept,
         false => Verdict::Defer,
     };
@@ -112,35 +115,38 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let waiting = Load {
-        first: PARKED,
-        octets: (5_000, 60_000),
+        first: FIRST_PARKED_ID,
+        size_range: (5_000, 60_000),
         ..Load::new(size(300, 10_000), &["parked.test"])
     };
     let mut waiting = Client::start(&cluster.edges, waiting);
-    waiting.done(PATIENCE).await.unwrap();
+    waiting.wait_until_done(WAIT_TIMEOUT).await.unwrap();
 
     // It is away while more passes than the log keeps for it.
     cluster
         .terminate("queue-3", Duration::from_secs(20))
         .await
         .unwrap();
-    let mut domains = vec!["live.test"; size(PARKED_ONE_OF_SMALL, PARKED_ONE_OF) - 1];
+    let mut domains = vec!["live.test"; size(PARKED_ONE_IN_SMALL, PARKED_ONE_IN) - 1];
     domains.push("slow.test");
     let load = Load {
-        octets: (10_000, 40_000),
+        size_range: (10_000, 40_000),
         ..Load::new(ENDLESS, &domains)
     };
     let mut client = Client::start(&cluster.edges, load);
     let away = Instant::now();
     client
-        .acked(size(800, 80_000), size(PATIENCE, 10 * PATIENCE))
+        .wait_for_acks(size(800, 80_000), size(WAIT_TIMEOUT, 10 * WAIT_TIMEOUT))
         .await
         .unwrap();
     until(&admin, "its entries are gone", |state, _| {
         state == "needs snapshot"
     })
     .await;
-    println!("without: {}", waits(&client, away, Instant::now()));
+    println!(
+        "without: {}",
+        latency_summary(&client, away, Instant::now())
+    );
 
     // Meanwhile bodies that live rot on both of those who could send it a snapshot, each its own: they come from the other.
     let mut rotten = BTreeSet::new();
@@ -151,17 +157,17 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
             .iter()
             .filter(body)
             .filter(|r| !rotten.contains(&r.entry()))
-            .filter(|r| match flip(&r.file, r.in_body()) {
+            .filter(|r| match flip_bit(&r.file, r.body_offset()) {
                 Ok(()) => true,
                 // The node runs, and may have collected the segment.
                 Err(_) if !r.file.exists() => false,
                 Err(error) => panic!("{error:#}"),
             })
-            .take(ROTTEN)
+            .take(CORRUPTED_BODIES)
             .collect();
         rotten.extend(fresh.iter().map(|r| r.entry()));
     }
-    assert_eq!(rotten.len(), 2 * ROTTEN);
+    assert_eq!(rotten.len(), 2 * CORRUPTED_BODIES);
 
     // It comes back under load.
     let back = Instant::now();
@@ -173,7 +179,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     println!(
         "back by snapshot after {:.1?}; meanwhile {}",
         back.elapsed(),
-        waits(&client, back, Instant::now())
+        latency_summary(&client, back, Instant::now())
     );
     let metrics = cluster.metrics("queue-3").await.unwrap();
     let installed = metrics
@@ -202,7 +208,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         let dead = Instant::now();
         cluster.kill(name).unwrap();
         client
-            .acked(client.ledger.acked() + 200, PATIENCE)
+            .wait_for_acks(client.ledger.acked() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
         println!("200 more {:.1?} after {name} died", dead.elapsed());
@@ -210,7 +216,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         cluster.ready(name).await.unwrap();
         until(&admin, "every shard has a leader", |_, _| true).await;
         client
-            .acked(client.ledger.acked() + 200, PATIENCE)
+            .wait_for_acks(client.ledger.acked() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
     }
@@ -224,7 +230,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     };
     let begun = Instant::now();
     while cluster.queued(&admin).await.unwrap_or(1) > 0 {
-        assert!(begun.elapsed() < PATIENCE, "the queue is not empty");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "the queue is not empty");
         if let Ok((items, _)) = admin.admin().list(&filter, 1_000).await {
             let items = items.into_iter().filter_map(|i| i.item).collect();
             let retry = AdminAction::Retry;
@@ -235,7 +241,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     for client in [&waiting, &client] {
         let tally = judge(client, &[&sink, &slow], &[]);
         println!("{tally}");
-        tally.must_hold();
+        tally.assert_ok();
     }
-    cluster.all_run().unwrap();
+    cluster.check_all_running().unwrap();
 }

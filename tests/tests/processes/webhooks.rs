@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use events::Filter;
 use free_port::free_port;
-use harness::clients::fetched;
+use harness::clients::fetch;
 use harness::process::{Client, Load, size};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use receiver::{Inbox, Request, certificate, listen};
-use relay::{DOMAIN, PATIENCE, Relay, block, eventually, page};
+use relay::{DOMAIN, Relay, WAIT_TIMEOUT, block, eventually, page};
 
 /// Has both public libraries verify a request, with the manual's code.
 fn assert_verifies(secret: &str, request: &Request, valid: bool) {
@@ -33,7 +33,7 @@ fn assert_verifies(secret: &str, request: &Request, valid: bool) {
         ("python", interpreter.as_str(), "-c", python),
         ("node", "node", "-e", node),
     ] {
-        let Some(libraries) = fetched(language).unwrap() else {
+        let Some(libraries) = fetch(language).unwrap() else {
             continue;
         };
         let output = Command::new(program)
@@ -203,7 +203,7 @@ fn by_message(events: Vec<Value>) -> BTreeMap<String, Vec<Value>> {
 async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
     let mut relay = Relay::start(3, 2, 4).await;
     let admin = relay.cluster.admin().unwrap();
-    admin.ready(PATIENCE).await.unwrap();
+    admin.ready(WAIT_TIMEOUT).await.unwrap();
     let (port, inbox) = (free_port().unwrap(), Inbox::default());
     relay.allow_loopback();
     relay
@@ -233,12 +233,12 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
     });
     eventually("the first events", async || !inbox.events().is_empty()).await;
     let owner = status["nodes"][0].as_str().unwrap();
-    let leader = relay.cluster.leads_most(&admin).await.unwrap();
+    let leader = relay.cluster.busiest_leader(&admin).await.unwrap();
     for victim in [owner, leader.as_str()] {
         relay.cluster.kill(victim).unwrap();
     }
     client
-        .acked(client.ledger.acked() + 100, PATIENCE)
+        .wait_for_acks(client.ledger.acked() + 100, WAIT_TIMEOUT)
         .await
         .unwrap();
     // The restarted node is a new candidate: the leases of the dead process must expire first.
@@ -246,7 +246,11 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
         relay.cluster.spawn(victim).unwrap();
     }
     client.stop().await;
-    relay.cluster.drained(&admin, PATIENCE).await.unwrap();
+    relay
+        .cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     let mut expected = Vec::new();
     let history = admin.history();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, append};
-use proto::client::{AppendResult, Counted, QueueClient};
+use proto::client::{AppendResult, QueueClient, SummaryCompleteness};
 use proto::v1;
 
 fn body(n: usize) -> Bytes {
@@ -38,7 +38,7 @@ async fn waiting(client: &QueueClient) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_appended_is_handed_out_once_and_gone_when_delivered() {
+async fn appended_mail_is_leased_once_and_removed_when_delivered() {
     let dir = tempfile::tempdir().unwrap();
     let queue = Queue::start(dir.path(), Options::default()).await.unwrap();
     let edge = queue.client("edge").unwrap();
@@ -85,7 +85,7 @@ async fn three_replicas_take_mail_and_keep_it_over_a_restart_of_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_emptied_directory_under_an_old_id_is_refused_with_what_to_do() {
+async fn wiped_node_with_old_id_is_rejected_with_advice() {
     let dir = tempfile::tempdir().unwrap();
     let mut queue = Queue::start(
         dir.path(),
@@ -100,7 +100,7 @@ async fn an_emptied_directory_under_an_old_id_is_refused_with_what_to_do() {
     std::fs::remove_dir_all(queue.data(2)).unwrap();
     queue.start_node(2).unwrap();
     let error = queue
-        .ended(2)
+        .wait_for_exit(2)
         .await
         .unwrap()
         .expect_err("it must not take part")
@@ -165,7 +165,10 @@ async fn a_list_and_a_summary_reach_the_end_of_a_long_queue() {
     // A summary without time still has exact totals, and admits that destinations are missing.
     for limit in [None, Some(2)] {
         let (quick, counted) = admin.summary_within(limit, Duration::ZERO).await.unwrap();
-        assert_eq!((quick.waiting, counted), (summary.waiting, Counted::Totals));
+        assert_eq!(
+            (quick.waiting, counted),
+            (summary.waiting, SummaryCompleteness::TotalsOnly)
+        );
     }
     assert_eq!(admin.destination("zz.test").await.unwrap().waiting, 3);
     assert_eq!(admin.destination("absent.test").await.unwrap().waiting, 0);

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::queue::{Options, Queue, append, told};
+use harness::queue::{Options, Queue, append, report_settings};
 use queue::retry::Policy;
 use tokio::sync::watch;
 
 /// Mail of that moment got the default lifetime, and what failed then was put off by the default times.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_begins_takes_no_mail_by_times_that_nobody_declared() {
+async fn starting_node_waits_for_configured_retry_policy() {
     let dir = tempfile::tempdir().unwrap();
-    let (tell_retry, retry) = watch::channel(Policy::default());
-    let (tell, untold) = watch::channel(None);
+    let (retry_tx, retry) = watch::channel(Policy::default());
+    let (settings_tx, settings_rx) = watch::channel(None);
     let options = Options {
         retry,
-        told: untold,
+        report_settings: settings_rx,
         ..Options::default()
     };
     let queue = Queue::start(dir.path(), options).await.unwrap();
@@ -24,14 +24,14 @@ async fn a_node_that_begins_takes_no_mail_by_times_that_nobody_declared() {
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let lifetime_ms = 2 * Policy::default().lifetime_ms;
-        tell_retry.send_replace(Policy {
+        retry_tx.send_replace(Policy {
             lifetime_ms,
             ..Policy::default()
         });
-        tell.send_replace(Some(told()));
+        settings_tx.send_replace(Some(report_settings()));
         // Nothing else is told until the test ends.
         std::future::pending::<()>().await;
-        drop((tell_retry, tell));
+        drop((retry_tx, settings_tx));
     });
     let (message, _) = append(&edge, "r@declared.test", &Bytes::from_static(b"\r\n")).await;
     let admin = queue.client("admin").unwrap();

@@ -18,7 +18,7 @@ use queue_node::HistorySettings;
 use tokio::sync::watch;
 
 const SHARDS: u32 = 2;
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn start(dir: &Path, replicas: u64) -> Queue {
     let options = Options {
@@ -30,7 +30,7 @@ async fn start(dir: &Path, replicas: u64) -> Queue {
 }
 
 async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds().await {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -39,7 +39,7 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
 
 async fn send(queue: &Queue, shard: u32, tenant: &str, to: &str) -> Ulid {
     let edge = queue.client("edge").unwrap();
-    edge.ready(PATIENCE).await.unwrap();
+    edge.ready(WAIT_TIMEOUT).await.unwrap();
     let id = Ulid::from_parts(
         wall_ms(),
         (u128::from(rand::random::<u64>()) << 8) | u128::from(shard),
@@ -80,7 +80,7 @@ async fn deliver_ten(queue: &Queue) -> Vec<Event> {
 }
 
 /// Waits until the node's own copy is exactly these events.
-async fn node_has(dir: &Path, address: &str, expected: &[Event]) {
+async fn wait_for_node_events(dir: &Path, address: &str, expected: &[Event]) {
     let tls = Arc::new(NodeTls::load(&dir.join("admin")).unwrap());
     let node = HistoryClient::new(
         endpoint(address)
@@ -147,7 +147,7 @@ async fn replicas_have_the_same_events_and_fill_each_others_gaps() {
     let events = deliver_ten(&queue).await;
     let admin = queue.client("admin").unwrap();
     for address in queue.endpoints() {
-        node_has(dir.path(), &address, &events).await;
+        wait_for_node_events(dir.path(), &address, &events).await;
     }
     let query = ReportQuery {
         by: vec![Dimension::Domain],
@@ -158,13 +158,13 @@ async fn replicas_have_the_same_events_and_fill_each_others_gaps() {
     let rows: Vec<_> = table
         .rows
         .iter()
-        .map(|(key, counts)| (&*key[0], counts.of(Kind::Delivered)))
+        .map(|(key, counts)| (&*key[0], counts.by_kind(Kind::Delivered)))
         .collect();
     assert_eq!(rows, [("both.test", 4)]);
-    assert_eq!(table.total.of(Kind::Accepted), 10);
+    assert_eq!(table.total.by_kind(Kind::Accepted), 10);
 
     restart(&mut queue, 2, lose_history).await;
-    node_has(dir.path(), &queue.endpoints()[1], &events).await;
+    wait_for_node_events(dir.path(), &queue.endpoints()[1], &events).await;
     // The history needs no quorum.
     for node in [1, 3] {
         queue.stop_node(node).await.unwrap().unwrap();
@@ -230,7 +230,7 @@ async fn replace_all_nodes(count: u64) {
         let _ = queue.stop_node(node).await.unwrap();
     }
     for address in &queue.endpoints()[count as usize..] {
-        node_has(dir.path(), address, &events).await;
+        wait_for_node_events(dir.path(), address, &events).await;
     }
 }
 
@@ -265,7 +265,7 @@ async fn a_tenant_sees_only_its_own_mail() {
             send(&queue, 0, "shop", "r@b.test").await,
         )
     };
-    let (page, (foreign, own)) = tokio::join!(history.read(end, &any, 10, PATIENCE), sending);
+    let (page, (foreign, own)) = tokio::join!(history.read(end, &any, 10, WAIT_TIMEOUT), sending);
     let ids = |events: Vec<Event>| events.iter().map(|event| event.message).collect::<Vec<_>>();
     assert_eq!(ids(page.unwrap().events), [own], "the read waited for it");
     assert_eq!(ids(all(&shop).await), [own]);

@@ -9,17 +9,17 @@ use bytes::Bytes;
 use gateway::{Directory, Relay, Reviewer, Status, User, Verb};
 use harness::queue::{Options, Queue, append, free_address};
 use proto::client::Gateway;
-use proto::pki::Pair;
+use proto::pki::CertificateAndKey;
 use proto::v1::{AdminAction, ItemFilter};
 use proto::{AppendResult, CallError, QueueClient};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Cluster {
     /// What alice may do with the relay mail/postroad.
     verbs: Mutex<Vec<Verb>>,
     nodes: Vec<String>,
-    ca: Pair,
+    ca: CertificateAndKey,
 }
 
 impl Cluster {
@@ -28,7 +28,7 @@ impl Cluster {
         Ok(Arc::new(Cluster {
             verbs: Mutex::new(vec![Verb::Get]),
             nodes: queue.endpoints(),
-            ca: Pair {
+            ca: CertificateAndKey {
                 certificate: fs::read_to_string(dir.join("ca/ca.crt"))?,
                 key: fs::read_to_string(dir.join("ca/ca.key"))?,
             },
@@ -73,8 +73,7 @@ fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, CallError>, reason: &st
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_gateway_forwards_what_the_role_allows_for_as_long_as_it_is_bound() -> anyhow::Result<()>
-{
+async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let options = Options {
         replicas: 3,
@@ -82,7 +81,7 @@ async fn the_gateway_forwards_what_the_role_allows_for_as_long_as_it_is_bound() 
     };
     let mut queue = Queue::start(dir.path(), options).await?;
     let edge = queue.client("edge")?;
-    edge.ready(PATIENCE).await?;
+    edge.ready(WAIT_TIMEOUT).await?;
     let (id, outcome) = append(
         &edge,
         "bob@example.net",
@@ -98,12 +97,13 @@ async fn the_gateway_forwards_what_the_role_allows_for_as_long_as_it_is_bound() 
     let config = gateway::Config {
         reviewer: cluster.clone(),
         directory: cluster.clone(),
-        state: dir.path().join("gateway"),
+        state_dir: dir.path().join("gateway"),
         cache_ttl: Duration::from_millis(500),
     };
     let port = gateway::serve(0, config).await?;
-    let client =
-        |relay: &str, token: &str| QueueClient::through(Gateway::new(port, relay, token).unwrap());
+    let client = |relay: &str, token: &str| {
+        QueueClient::via_gateway(Gateway::new(port, relay, token).unwrap())
+    };
 
     let alice = client("mail/postroad", "token-of-alice");
     let (admin, all) = (alice.admin(), ItemFilter::default());
@@ -148,7 +148,7 @@ async fn the_gateway_forwards_what_the_role_allows_for_as_long_as_it_is_bound() 
     let as_tenant = |user: &str, tenant: &str| {
         let mut gateway = Gateway::new(port, "mail/postroad", &format!("token-of-{user}")).unwrap();
         gateway.set_tenant(tenant).unwrap();
-        QueueClient::through(gateway).admin()
+        QueueClient::via_gateway(gateway).admin()
     };
     assert_eq!(as_tenant("default", "default").summary(0).await?.held, 1);
     assert_eq!(as_tenant("shop", "shop").summary(0).await?.held, 0);
@@ -170,13 +170,13 @@ async fn the_gateway_forwards_what_the_role_allows_for_as_long_as_it_is_bound() 
     let ended = async {
         while !alice
             .view()
-            .trouble()
+            .connection_error()
             .is_some_and(|why| why.contains("cannot get"))
         {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, ended).await?;
+    tokio::time::timeout(WAIT_TIMEOUT, ended).await?;
     assert_refused(admin.members().await, "cannot get");
     for node in 1..=3 {
         queue.stop_node(node).await??;

@@ -7,55 +7,69 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, append};
-use proto::client::{AppendResult, FrameStream, LocalNode, LocalNodes, Opened, QueueClient};
+use proto::client::{
+    AppendResult, FrameStream, LocalNode, LocalNodes, OpenStreamResult, QueueClient,
+};
 use proto::{Role, v1};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Passes streams on to the node, and notes which were opened.
-struct Watched {
+struct RecordingNode {
     node: Arc<dyn LocalNode>,
     opened: Mutex<Vec<&'static str>>,
 }
 
-impl LocalNode for Watched {
-    fn append(&self, role: Role, to: FrameStream<v1::AppendFrame>) -> Opened<v1::AppendAnswers> {
+impl LocalNode for RecordingNode {
+    fn append(
+        &self,
+        role: Role,
+        to: FrameStream<v1::AppendFrame>,
+    ) -> OpenStreamResult<v1::AppendAnswers> {
         self.opened.lock().unwrap().push("append");
         self.node.append(role, to)
     }
 
-    fn lease(&self, role: Role, to: FrameStream<v1::LeaseFrame>) -> Opened<v1::LeaseEvents> {
+    fn lease(
+        &self,
+        role: Role,
+        to: FrameStream<v1::LeaseFrame>,
+    ) -> OpenStreamResult<v1::LeaseEvents> {
         self.opened.lock().unwrap().push("lease");
         self.node.lease(role, to)
     }
 
-    fn settle(&self, role: Role, to: FrameStream<v1::SettleFrame>) -> Opened<v1::SettleAnswers> {
+    fn settle(
+        &self,
+        role: Role,
+        to: FrameStream<v1::SettleFrame>,
+    ) -> OpenStreamResult<v1::SettleAnswers> {
         self.opened.lock().unwrap().push("settle");
         self.node.settle(role, to)
     }
 }
 
 async fn send(edge: &QueueClient) {
-    edge.ready(PATIENCE).await.unwrap();
+    edge.ready(WAIT_TIMEOUT).await.unwrap();
     let body = Bytes::from_static(b"Subject: local\r\n\r\ntext\r\n");
     let (_, result) = append(edge, "someone@example.test", &body).await;
     assert_eq!(result, AppendResult::Created);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mail_takes_the_streams_within_the_process() {
+async fn mail_uses_in_process_streams() {
     let dir = tempfile::tempdir().unwrap();
     let queue = Queue::start(dir.path(), Options::default()).await.unwrap();
     let address = &queue.endpoints()[0];
-    let watched = Arc::new(Watched {
+    let watched = Arc::new(RecordingNode {
         node: queue.local.get(address).unwrap(),
         opened: Mutex::default(),
     });
     let nodes = LocalNodes::default();
     let _registered = nodes.register(address, watched.clone());
-    send(&queue.client_beside("edge", &nodes).unwrap()).await;
-    let delivery = queue.client_beside("delivery", &nodes).unwrap();
+    send(&queue.in_process_client("edge", &nodes).unwrap()).await;
+    let delivery = queue.in_process_client("delivery", &nodes).unwrap();
     deliver_all(&delivery, 4, 1).await.unwrap();
     let mut opened = watched.opened.lock().unwrap().clone();
     opened.dedup();
@@ -84,7 +98,7 @@ async fn streams_end_with_their_node_and_clients_find_it_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut queue = Queue::start(dir.path(), Options::default()).await.unwrap();
     let address = queue.endpoints().remove(0);
-    let edge = queue.client_beside("edge", &queue.local).unwrap();
+    let edge = queue.in_process_client("edge", &queue.local).unwrap();
     send(&edge).await;
     let node = queue.local.get(&address).unwrap();
     let silent = stream::pending().boxed();
@@ -93,7 +107,12 @@ async fn streams_end_with_their_node_and_clients_find_it_again() {
 
     queue.stop_node(1).await.unwrap().unwrap();
     assert!(queue.local.get(&address).is_none());
-    assert!(timeout(PATIENCE, answers.next()).await.unwrap().is_none());
+    assert!(
+        timeout(WAIT_TIMEOUT, answers.next())
+            .await
+            .unwrap()
+            .is_none()
+    );
     queue.start_node(1).unwrap();
     queue.ready(1).await.unwrap();
     send(&edge).await;

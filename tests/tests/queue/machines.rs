@@ -34,7 +34,12 @@ async fn a_node_that_restarts_on_another_machine_is_listed_there() {
 
     queue.options.machine = "b".repeat(254);
     queue.start_node(2).unwrap();
-    let refusal = queue.ended(2).await.unwrap().unwrap_err().to_string();
+    let refusal = queue
+        .wait_for_exit(2)
+        .await
+        .unwrap()
+        .unwrap_err()
+        .to_string();
     assert!(refusal.contains("--machine has 254 octets"), "{refusal}");
 
     queue.options.machine = "b".into();

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use harness::queue::{Options, Queue, wall_ms};
-use proto::client::{KeyWatch, RecordsClient, Written};
+use proto::client::{KeyWatch, RecordsClient, WriteOutcome};
 use proto::v1::{RecordWrite, UpgradeAction};
 use proto::{CallError, Role, pki};
 use tokio::time::timeout;
 
 const PREFIX: &str = "suppression/shop/";
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn key(number: u32) -> Bytes {
     format!("{PREFIX}{number:04}").into()
@@ -27,8 +27,8 @@ fn put(key: Bytes) -> RecordWrite {
 
 async fn write(records: &RecordsClient, writes: Vec<RecordWrite>) -> u64 {
     match records.write(0, writes, Vec::new()).await.unwrap() {
-        Written::Applied { revision } => revision,
-        Written::Conflict => panic!("an unexpected conflict"),
+        WriteOutcome::Applied { revision } => revision,
+        WriteOutcome::Conflict => panic!("an unexpected conflict"),
     }
 }
 
@@ -37,7 +37,7 @@ async fn watch_until(records: &RecordsClient, wanted: &BTreeSet<Bytes>) -> KeyWa
     loop {
         let mut watch = records.watch_keys(0, PREFIX.into()).await.unwrap();
         let mut keys = BTreeSet::new();
-        while let Ok(changes) = timeout(PATIENCE, watch.next()).await.unwrap() {
+        while let Ok(changes) = timeout(WAIT_TIMEOUT, watch.next()).await.unwrap() {
             assert!(changes.added.into_iter().all(|key| keys.insert(key)));
             assert!(changes.removed.iter().all(|key| keys.remove(key)));
             if changes.synced && keys == *wanted {
@@ -85,7 +85,7 @@ async fn records_are_listed_watched_and_outlive_their_leader() {
     let leads = |address: &String| view.known_leader(0) == Some(address.as_str());
     let leader = queue.endpoints().iter().position(leads).unwrap() as u64 + 1;
     queue.stop_node(leader).await.unwrap().unwrap();
-    assert!(timeout(PATIENCE, watch.next()).await.unwrap().is_err());
+    assert!(timeout(WAIT_TIMEOUT, watch.next()).await.unwrap().is_err());
     watch_until(&records, &wanted).await;
 
     let found = records.get(0, (0..300).map(key).collect()).await.unwrap();
@@ -113,7 +113,7 @@ async fn records_are_listed_watched_and_outlive_their_leader() {
         ..put(key(20))
     };
     let written = records.write(0, vec![stale], Vec::new()).await;
-    assert_eq!(written.unwrap(), Written::Conflict);
+    assert_eq!(written.unwrap(), WriteOutcome::Conflict);
 }
 
 fn refusal<T>(result: Result<T, CallError>) -> String {
@@ -165,7 +165,7 @@ async fn a_tenant_reaches_only_its_own_suppressions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_are_refused_until_a_cluster_of_version_3_has_reached_version_5() {
+async fn records_are_rejected_until_version_5_is_active() {
     let dir = tempfile::tempdir().unwrap();
     let older = Options {
         shards: 1,
@@ -175,7 +175,7 @@ async fn records_are_refused_until_a_cluster_of_version_3_has_reached_version_5(
     };
     let mut queue = Queue::start(dir.path(), older).await.unwrap();
     let admin = queue.client("admin").unwrap();
-    super::upgrade::told(&admin, UpgradeAction::Unspecified, "newest").await;
+    super::upgrade::wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "newest").await;
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = queue::version::NEWEST;
     queue.start_node(1).unwrap();
@@ -187,13 +187,13 @@ async fn records_are_refused_until_a_cluster_of_version_3_has_reached_version_5(
     assert!(!records.available());
     assert!(records.get(0, vec![key(1)]).await.unwrap()[0].is_none());
 
-    super::upgrade::told(&admin, UpgradeAction::Finish, "format").await;
+    super::upgrade::wait_for_upgrade_status(&admin, UpgradeAction::Finish, "format").await;
     let mut topology = admin.topology();
     let available = async {
         while !records.available() {
             topology.changed().await.unwrap();
         }
     };
-    timeout(PATIENCE, available).await.unwrap();
+    timeout(WAIT_TIMEOUT, available).await.unwrap();
     write(&records, vec![put(key(1))]).await;
 }

@@ -103,7 +103,7 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
     let config = gateway::Config {
         reviewer: valid.clone(),
         directory: Cluster::new(dir.path(), &queue)?,
-        state: path("gateway"),
+        state_dir: path("gateway"),
         cache_ttl: Duration::from_millis(500),
     };
     let gateway = gateway::serve(0, config).await?;

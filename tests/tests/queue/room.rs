@@ -13,27 +13,27 @@ use proto::v1::append_request::What;
 const SEGMENT_BYTES: u64 = 2 << 20;
 
 /// Room comes back this long after the mail is gone: a flush of the state, and a start when the node had to close.
-const COMES_BACK: Duration = Duration::from_secs(15);
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(15);
 
-fn body(octets: usize) -> Bytes {
-    Bytes::from(format!("Subject: room\r\n\r\n{}\r\n", "x".repeat(octets)))
+fn body(size: usize) -> Bytes {
+    Bytes::from(format!("Subject: room\r\n\r\n{}\r\n", "x".repeat(size)))
 }
 
 /// The second: an answer was lost on the way, and the client asked again.
-fn is_taken(result: &AppendResult) -> bool {
+fn is_accepted(result: &AppendResult) -> bool {
     matches!(result, AppendResult::Created | AppendResult::AlreadyQueued)
 }
 
 /// Appends from many places at once until the queue says that it is full; how much it took.
-async fn fill(edge: &QueueClient, at_once: usize) -> usize {
+async fn fill(edge: &QueueClient, concurrency: usize) -> usize {
     let mut places = tokio::task::JoinSet::new();
-    for _ in 0..at_once {
+    for _ in 0..concurrency {
         let edge = edge.clone();
         places.spawn(async move {
             let mut taken = 0;
             loop {
                 match append(&edge, "r@full.test", &body(200_000)).await.1 {
-                    result if is_taken(&result) => taken += 1,
+                    result if is_accepted(&result) => taken += 1,
                     AppendResult::Full => return taken,
                     other => panic!("only Created or Full: {other:?}"),
                 }
@@ -46,22 +46,22 @@ async fn fill(edge: &QueueClient, at_once: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_takes_settles_and_then_mail_again() {
-    full_and_back(1, 8, 3).await;
+    fill_and_recover(1, 8, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_full_disks_take_settles_and_then_mail_again() {
-    full_and_back(3, 8, 3).await;
+    fill_and_recover(3, 8, 3).await;
 }
 
 /// More is under way than the room that is kept for settles: each shard has mail that finds no place, and settles stand
 /// behind it.
 #[tokio::test(flavor = "multi_thread")]
-async fn mail_that_overfills_the_disk_does_not_stand_in_the_way_of_its_settles() {
-    full_and_back(1, 64, 1).await;
+async fn overfilled_disk_does_not_block_settles() {
+    fill_and_recover(1, 64, 1).await;
 }
 
-async fn full_and_back(replicas: u64, at_once: usize, rounds: usize) {
+async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
     let dir = tempfile::tempdir().unwrap();
     let options = Options {
         replicas,
@@ -74,13 +74,13 @@ async fn full_and_back(replicas: u64, at_once: usize, rounds: usize) {
     let delivery = queue.client("delivery").unwrap();
     edge.ready(Duration::from_secs(10)).await.unwrap();
     for round in 0..rounds {
-        let taken = fill(&edge, at_once).await;
+        let taken = fill(&edge, concurrency).await;
         assert!(taken > 0, "round {round}: nothing was taken");
         deliver_all(&delivery, 4, taken).await.unwrap();
         let since = Instant::now();
-        while !is_taken(&append(&edge, "r@back.test", &body(1_000)).await.1) {
+        while !is_accepted(&append(&edge, "r@back.test", &body(1_000)).await.1) {
             assert!(
-                since.elapsed() < COMES_BACK,
+                since.elapsed() < RECLAIM_TIMEOUT,
                 "round {round}: still full, with {} segments",
                 segments(&queue.data(1))
             );
@@ -102,7 +102,7 @@ fn segments(data: &Path) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_shards_do_not_keep_what_a_busy_one_is_done_with() {
+async fn idle_shards_do_not_pin_segments_of_busy_shard() {
     for replicas in [1, 3] {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
@@ -124,7 +124,7 @@ async fn idle_shards_do_not_keep_what_a_busy_one_is_done_with() {
                 };
                 let what = What::Append(message(id, "r@busy.test", &body(200_000)));
                 let result = edge.append(0, what).await;
-                assert!(is_taken(&result), "{result:?}");
+                assert!(is_accepted(&result), "{result:?}");
             }
             deliver_all(&delivery, 4, 10).await.unwrap();
         }
@@ -133,7 +133,7 @@ async fn idle_shards_do_not_keep_what_a_busy_one_is_done_with() {
         for node in 1..=replicas {
             while segments(&queue.data(node)) > 3 {
                 assert!(
-                    since.elapsed() < COMES_BACK,
+                    since.elapsed() < RECLAIM_TIMEOUT,
                     "{replicas} replicas: node {node} keeps {} segments",
                     segments(&queue.data(node))
                 );

@@ -9,7 +9,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use events::{Filter, Kind, ReportQuery};
 use harness::queue::{Options, Queue, message, wall_ms};
-use proto::client::Counted;
+use proto::client::SummaryCompleteness;
 use proto::identity::TENANT_HEADER;
 use proto::tls::{Connector, endpoint};
 use proto::v1::{self, AdminAction, ItemFilter, append_request::What};
@@ -18,10 +18,10 @@ use queue::view::LIST_SCAN_ROWS_MAX;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The methods that are open to tenants. Whoever adds one must limit its answer to the tenant.
-const OPEN: [&str; 16] = [
+const TENANT_METHODS: [&str; 16] = [
     "Queue/WatchTopology",
     "Admin/Summary",
     "Admin/List",
@@ -57,19 +57,19 @@ async fn start(dir: &Path) -> Result<(Queue, QueueClient)> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, newest_format).await?;
+    tokio::time::timeout(WAIT_TIMEOUT, newest_format).await?;
     Ok((queue, edge))
 }
 
 /// Appends a message with one item of `bank` and so many of `shop`.
-async fn append(edge: &QueueClient, of_shop: usize) -> Ulid {
+async fn append(edge: &QueueClient, shop_items: usize) -> Ulid {
     let id = edge.new_message_id(wall_ms(), rand::random());
     let body = Bytes::from_static(b"Subject: a\r\n\r\n");
     let mut whole = message(id, "ann@bank.test", &body);
     let facts = whole.facts.as_mut().unwrap();
     facts.tenant = "bank".into();
     facts.origin.as_mut().unwrap().principal = "account web of bank".into();
-    for n in 0..of_shop {
+    for n in 0..shop_items {
         let mut item = message(id, &format!("bob@shop{n}.test"), &body)
             .facts
             .unwrap()
@@ -128,7 +128,12 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
 
     let (history, any) = (shop.history(), Filter::default());
     let beginning = history.seek(0, 0).await?;
-    assert_only_shop(history.read(beginning, &any, 10, PATIENCE).await?.events);
+    assert_only_shop(
+        history
+            .read(beginning, &any, 10, WAIT_TIMEOUT)
+            .await?
+            .events,
+    );
     assert_only_shop(history.find(&any, 10).await?);
     let by_id = Filter {
         message: Some(foreign),
@@ -141,7 +146,7 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
             .report(&ReportQuery::default())
             .await?
             .total
-            .of(Kind::Accepted),
+            .by_kind(Kind::Accepted),
         1
     );
 
@@ -192,10 +197,13 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
     );
     assert_eq!(summary.destinations[0].waiting, messages);
     let (part, counted) = mail.summary_within(None, Duration::ZERO).await?;
-    assert_eq!(counted, Counted::Part);
+    assert_eq!(counted, SummaryCompleteness::Part);
     assert!(part.waiting < summary.waiting);
     let (totals, counted) = mail.summary_within(None, Duration::from_secs(600)).await?;
-    assert_eq!((totals.waiting, counted), (summary.waiting, Counted::All));
+    assert_eq!(
+        (totals.waiting, counted),
+        (summary.waiting, SummaryCompleteness::All)
+    );
     Ok(queue.stop_node(1).await??)
 }
 
@@ -222,7 +230,7 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (mut queue, _edge) = start(dir.path()).await?;
     let methods = methods()?;
-    assert!(methods.len() > OPEN.len());
+    assert!(methods.len() > TENANT_METHODS.len());
     for (certificate, named) in [
         ("shop", None),
         ("admin", Some("shop")),
@@ -240,7 +248,7 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
         );
         for method in &methods {
             // Naming another tenant closes the open methods too.
-            if OPEN.contains(&method.as_str()) && named != Some("bank") {
+            if TENANT_METHODS.contains(&method.as_str()) && named != Some("bank") {
                 continue;
             }
             let mut request = Request::new(());
@@ -294,7 +302,7 @@ async fn shares_are_for_delivery_nodes_and_pauses_for_administrators() -> Result
         };
         for refusal in [
             client.pause(v1::PauseRequest::default()).await.err(),
-            client.why(why).await.err(),
+            client.explain_delay(why).await.err(),
         ] {
             let as_expected = match certificate {
                 "admin" => refusal.is_none(),

@@ -9,12 +9,12 @@ use proto::v1::UpgradeAction;
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Asks until the answer has these words.
-pub async fn told(admin: &QueueClient, action: UpgradeAction, words: &str) {
+pub async fn wait_for_upgrade_status(admin: &QueueClient, action: UpgradeAction, words: &str) {
     let mut last = String::new();
     for _ in 0..100 {
         match admin.admin().upgrade(action).await {
-            Ok(said) if said.contains(words) => return,
-            said => last = format!("{said:?}"),
+            Ok(response) if response.contains(words) => return,
+            response => last = format!("{response:?}"),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -31,15 +31,15 @@ async fn a_new_format_waits_can_be_held_and_has_no_way_back() {
     };
     let mut queue = Queue::start(dir.path(), older).await.unwrap();
     let admin = queue.client("admin").unwrap();
-    told(&admin, UpgradeAction::Unspecified, "newest").await;
+    wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "newest").await;
 
     // The program is replaced.
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = queue::version::NEWEST;
     queue.start_node(1).unwrap();
     queue.ready(1).await.unwrap();
-    told(&admin, UpgradeAction::Unspecified, "in 60 min").await;
-    told(&admin, UpgradeAction::Hold, "held back").await;
+    wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "in 60 min").await;
+    wait_for_upgrade_status(&admin, UpgradeAction::Hold, "held back").await;
 
     // The way back is open, and the choice outlives it.
     queue.stop_node(1).await.unwrap().unwrap();
@@ -50,14 +50,14 @@ async fn a_new_format_waits_can_be_held_and_has_no_way_back() {
     queue.options.state_machine = queue::version::NEWEST;
     queue.start_node(1).unwrap();
     queue.ready(1).await.unwrap();
-    told(&admin, UpgradeAction::Unspecified, "held back").await;
+    wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "held back").await;
 
-    told(&admin, UpgradeAction::Finish, "in").await;
-    told(&admin, UpgradeAction::Unspecified, "newest").await;
+    wait_for_upgrade_status(&admin, UpgradeAction::Finish, "in").await;
+    wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "newest").await;
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = 3;
     queue.start_node(1).unwrap();
-    let refused = queue.ended(1).await.unwrap().unwrap_err();
+    let refused = queue.wait_for_exit(1).await.unwrap().unwrap_err();
     let newest = format!("version {}", queue::version::NEWEST);
     assert!(refused.to_string().contains(&newest), "{refused}");
 }

@@ -42,7 +42,7 @@ fn imported(text: &str) -> BTreeSet<&str> {
 }
 
 /// The pairs of folders below `source` that import each other, directly or through other modules.
-fn circles(files: &[(String, String)], source: &str) -> Vec<String> {
+fn cycles(files: &[(String, String)], source: &str) -> Vec<String> {
     let mut graph = Graph::new();
     let mut folders: BTreeSet<&str> = BTreeSet::new();
     for (name, text) in files {
@@ -71,25 +71,25 @@ fn circles(files: &[(String, String)], source: &str) -> Vec<String> {
 }
 
 #[test]
-fn no_import_circle_spans_two_folders() {
+fn no_import_cycle_spans_two_folders() {
     let files = super::files();
     let mut found = Vec::new();
     for (name, ..) in super::GRAPH {
-        found.extend(circles(&files, &format!("crates/{name}/src/")));
-        found.extend(circles(&files, &format!("{name}/src/")));
+        found.extend(cycles(&files, &format!("crates/{name}/src/")));
+        found.extend(cycles(&files, &format!("{name}/src/")));
     }
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
 #[test]
-fn a_circle_through_a_third_module_is_found() {
+fn cycle_through_third_module_is_detected() {
     let files = [
         ("src/a/mod.rs", "use crate::{\n    Error, between};"),
         ("src/b/inner.rs", "use crate::a::Thing;"),
         ("src/between.rs", "fn f() { crate::b::g() }"),
     ];
     let mut files = files.map(|(name, text)| (name.to_owned(), text.to_owned()));
-    assert_eq!(circles(&files, "src/"), ["src/: a <-> b"]);
+    assert_eq!(cycles(&files, "src/"), ["src/: a <-> b"]);
     files[2].1.insert_str(0, "// ");
-    assert!(circles(&files, "src/").is_empty());
+    assert!(cycles(&files, "src/").is_empty());
 }

@@ -1,11 +1,11 @@
 //! The relaxed form of a body (RFC 6376 section 3.4.4), from pieces that end anywhere.
 
 /// Octets of the relaxed form that are gathered before they are given on: hashing small runs costs more than copying them.
-const GATHER_BYTES: usize = 16 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024;
 
 /// Brings a body into its relaxed form.
 #[derive(Debug)]
-pub(super) struct Relaxed {
+pub(super) struct RelaxedCanonicalizer {
     out: Vec<u8>,
     /// Line ends that count only when something follows.
     line_ends: u64,
@@ -14,24 +14,24 @@ pub(super) struct Relaxed {
     /// A carriage return, of which it is not known whether it ends the line.
     cr: bool,
     /// Anything was given on or waits in `out`.
-    any: bool,
+    has_output: bool,
 }
 
-impl Default for Relaxed {
-    fn default() -> Relaxed {
-        Relaxed {
-            out: Vec::with_capacity(GATHER_BYTES + 1),
+impl Default for RelaxedCanonicalizer {
+    fn default() -> RelaxedCanonicalizer {
+        RelaxedCanonicalizer {
+            out: Vec::with_capacity(BUFFER_BYTES + 1),
             line_ends: 0,
             space: false,
             cr: false,
-            any: false,
+            has_output: false,
         }
     }
 }
 
-impl Relaxed {
-    /// Takes the next piece; `give` gets what is certain.
-    pub(super) fn push(&mut self, mut piece: &[u8], mut give: impl FnMut(&[u8])) {
+impl RelaxedCanonicalizer {
+    /// Takes the next piece; `emit` gets what is certain.
+    pub(super) fn push(&mut self, mut piece: &[u8], mut emit: impl FnMut(&[u8])) {
         while let Some((&first, rest)) = piece.split_first() {
             if std::mem::take(&mut self.cr) {
                 if first == b'\n' {
@@ -41,7 +41,7 @@ impl Relaxed {
                     piece = rest;
                     continue;
                 }
-                self.data(b"\r", &mut give);
+                self.data(b"\r", &mut emit);
             }
             match first {
                 b' ' | b'\t' => self.space = true,
@@ -49,7 +49,7 @@ impl Relaxed {
                 _ => {
                     let end = piece.iter().position(|b| matches!(b, b' ' | b'\t' | b'\r'));
                     let (run, after) = piece.split_at(end.unwrap_or(piece.len()));
-                    self.data(run, &mut give);
+                    self.data(run, &mut emit);
                     piece = after;
                     continue;
                 }
@@ -59,40 +59,40 @@ impl Relaxed {
     }
 
     /// The body ends here.
-    pub(super) fn finish(mut self, mut give: impl FnMut(&[u8])) {
+    pub(super) fn finish(mut self, mut emit: impl FnMut(&[u8])) {
         if std::mem::take(&mut self.cr) {
-            self.data(b"\r", &mut give);
+            self.data(b"\r", &mut emit);
         }
         // Empty lines at the end are nothing, the end of the last line is, and a body of nothing is empty.
-        if self.any {
+        if self.has_output {
             self.out.extend_from_slice(b"\r\n");
         }
-        give(&self.out);
+        emit(&self.out);
     }
 
-    fn data(&mut self, run: &[u8], give: &mut impl FnMut(&[u8])) {
+    fn data(&mut self, run: &[u8], emit: &mut impl FnMut(&[u8])) {
         while self.line_ends > 0 {
             self.line_ends -= 1;
             self.out.extend_from_slice(b"\r\n");
-            self.spill(give);
+            self.flush_if_full(emit);
         }
         if std::mem::take(&mut self.space) {
             self.out.push(b' ');
         }
-        self.any = true;
-        if run.len() < GATHER_BYTES {
+        self.has_output = true;
+        if run.len() < BUFFER_BYTES {
             self.out.extend_from_slice(run);
-            self.spill(give);
+            self.flush_if_full(emit);
         } else {
-            give(&self.out);
+            emit(&self.out);
             self.out.clear();
-            give(run);
+            emit(run);
         }
     }
 
-    fn spill(&mut self, give: &mut impl FnMut(&[u8])) {
-        if self.out.len() >= GATHER_BYTES {
-            give(&self.out);
+    fn flush_if_full(&mut self, emit: &mut impl FnMut(&[u8])) {
+        if self.out.len() >= BUFFER_BYTES {
+            emit(&self.out);
             self.out.clear();
         }
     }
@@ -106,7 +106,7 @@ mod tests {
 
     fn relaxed(body: &[u8], piece: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut state = Relaxed::default();
+        let mut state = RelaxedCanonicalizer::default();
         for part in body.chunks(piece.max(1)) {
             state.push(part, |bytes| out.extend_from_slice(bytes));
         }
@@ -115,7 +115,7 @@ mod tests {
     }
 
     /// The rules as they stand in the RFC, over whole lines.
-    fn by_the_book(body: &str) -> String {
+    fn reference_relaxed(body: &str) -> String {
         let mut lines: Vec<String> = body
             .split("\r\n")
             .map(|line| {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_rfc() {
+    fn matches_rfc_example() {
         // RFC 6376 section 3.4.5.
         let body = b" C \r\nD \t E\r\n\r\n\r\n";
         assert_eq!(relaxed(body, 100), b" C\r\nD E\r\n");
@@ -156,7 +156,7 @@ mod tests {
             piece in 1_usize..50_000,
         ) {
             let body = parts.concat();
-            prop_assert_eq!(relaxed(body.as_bytes(), piece), by_the_book(&body).into_bytes());
+            prop_assert_eq!(relaxed(body.as_bytes(), piece), reference_relaxed(&body).into_bytes());
         }
     }
 }

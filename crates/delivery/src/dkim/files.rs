@@ -6,68 +6,72 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keys::{FileError, PrivateKey, Stamp, read_private_key};
-use resource::{Catalog, Dkim};
+use keys::{FileError, FileStamp, PrivateKey, read_private_key};
+use resource::{Catalog, DkimSettings};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{MissingKey, SigningKey, SigningKeys};
 
 /// How often the files are looked at.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The file of a Secret that holds the key.
-const KEY: &str = "private.key";
+const KEY_FILE_NAME: &str = "private.key";
 
 /// How each file was when it was read; `None`: it was not there.
-type Stamps = HashMap<PathBuf, Option<Stamp>>;
-type Declared = watch::Receiver<Option<Arc<Catalog>>>;
+type Stamps = HashMap<PathBuf, Option<FileStamp>>;
+type CatalogWatch = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// Follows the keys that the catalog names, with the Secrets as directories of `secrets`. A file that cannot be used is logged;
 /// the last good content of that selector goes on signing.
 pub async fn watch_keys(
     secrets: PathBuf,
-    catalog: Declared,
+    catalog: CatalogWatch,
     stop: CancellationToken,
 ) -> watch::Receiver<Arc<SigningKeys>> {
-    let mut files = Files {
+    let mut files = KeyFiles {
         secrets,
         seen: None,
-        good: HashMap::new(),
-        unread: Vec::new(),
+        last_good: HashMap::new(),
+        unreadable: Vec::new(),
     };
-    let (tell, told) = watch::channel(Arc::default());
-    files = files.look(&catalog, &tell).await;
+    let (sender, receiver) = watch::channel(Arc::default());
+    files = files.reload(&catalog, &sender).await;
     tokio::spawn(async move {
         let mut catalog = catalog;
         loop {
             let changed = async {
                 tokio::select! {
                     Ok(()) = catalog.changed() => {}
-                    () = tokio::time::sleep(POLL) => {}
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
                 }
             };
             if stop.run_until_cancelled(changed).await.is_none() {
                 return;
             }
-            files = files.look(&catalog, &tell).await;
+            files = files.reload(&catalog, &sender).await;
         }
     });
-    told
+    receiver
 }
 
-struct Files {
+struct KeyFiles {
     secrets: PathBuf,
     /// What was declared and how each file was when they were read.
-    seen: Option<(Vec<Dkim>, Stamps)>,
+    seen: Option<(Vec<DkimSettings>, Stamps)>,
     /// The last content of each file that could be used. It is read again for each change, so a key is wiped with its file's next
     /// good content, or when no resource names it any more.
-    good: HashMap<PathBuf, PrivateKey>,
+    last_good: HashMap<PathBuf, PrivateKey>,
     /// Files that the system did not let us read: it may have been short of something, and no file shows when that is over.
-    unread: Vec<PathBuf>,
+    unreadable: Vec<PathBuf>,
 }
 
-impl Files {
-    async fn look(self, catalog: &Declared, tell: &watch::Sender<Arc<SigningKeys>>) -> Files {
+impl KeyFiles {
+    async fn reload(
+        self,
+        catalog: &CatalogWatch,
+        sender: &watch::Sender<Arc<SigningKeys>>,
+    ) -> KeyFiles {
         let declared = catalog.borrow().clone();
         let work = {
             let secrets = self.secrets.clone();
@@ -84,44 +88,44 @@ impl Files {
                             false => tracing::info!(tenant, domain, ?selectors, "DKIM keys in use"),
                         }
                     }
-                    tell.send_replace(Arc::new(keys));
+                    sender.send_replace(Arc::new(keys));
                 }
                 files
             }
             Err((error, secrets)) => {
                 tracing::error!(%error, "the DKIM keys could not be read; those in use stay");
-                Files {
+                KeyFiles {
                     secrets,
                     seen: None,
-                    good: HashMap::new(),
-                    unread: Vec::new(),
+                    last_good: HashMap::new(),
+                    unreadable: Vec::new(),
                 }
             }
         }
     }
 
     /// The keys, if anything changed.
-    fn read(mut self, catalog: &Catalog) -> (Files, Option<SigningKeys>) {
+    fn read(mut self, catalog: &Catalog) -> (KeyFiles, Option<SigningKeys>) {
         let named = catalog.dkim().iter().flat_map(|dkim| &dkim.keys);
         let stamps: Stamps = named
             .map(|(_, secret)| self.path(secret))
-            .map(|path| (path.clone(), Stamp::of(&path)))
+            .map(|path| (path.clone(), FileStamp::from_path(&path)))
             .collect();
         let seen = self.seen.as_ref();
         let same = seen.is_some_and(|(dkim, seen)| dkim == catalog.dkim() && *seen == stamps);
-        if same && !self.unread.iter().any(|path| is_readable(path)) {
+        if same && !self.unreadable.iter().any(|path| is_readable(path)) {
             return (self, None);
         }
-        self.unread.clear();
+        self.unreadable.clear();
         let mut keys = SigningKeys::default();
         let mut unusable = 0;
-        self.good.retain(|path, _| stamps.contains_key(path));
+        self.last_good.retain(|path, _| stamps.contains_key(path));
         for dkim in catalog.dkim() {
-            let missing = match dkim.defer_without {
+            let missing = match dkim.defer_without_key {
                 true => MissingKey::Defer,
                 false => MissingKey::SendUnsigned,
             };
-            keys.domain(&dkim.tenant, &dkim.domain, missing);
+            keys.add_domain(&dkim.tenant, &dkim.domain, missing);
             keys.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());
             for (selector, secret) in &dkim.keys {
                 let path = self.path(secret);
@@ -130,10 +134,10 @@ impl Files {
                     Err(fault) => {
                         unusable += 1;
                         if matches!(fault, FileError::Read { .. }) {
-                            self.unread.push(path.clone());
+                            self.unreadable.push(path.clone());
                         }
                         tracing::error!(domain = %dkim.domain, %selector, %fault, "a DKIM key cannot be used; the previous one, if there is one, goes on signing");
-                        let previous = self.good.get(&path);
+                        let previous = self.last_good.get(&path);
                         let previous = previous.map(|key| SigningKey::new(&**selector, key));
                         if let Some(Ok(key)) = previous {
                             keys.add(&dkim.tenant, &dkim.domain, key);
@@ -155,12 +159,12 @@ impl Files {
             fault,
         };
         let key = SigningKey::new(selector, &private).map_err(unusable)?;
-        self.good.insert(path.into(), private);
+        self.last_good.insert(path.into(), private);
         Ok(key)
     }
 
     fn path(&self, secret: &str) -> PathBuf {
-        self.secrets.join(secret).join(KEY)
+        self.secrets.join(secret).join(KEY_FILE_NAME)
     }
 }
 
@@ -183,14 +187,14 @@ spec:
 
     /// After a moment without file descriptors a domain's mail went out unsigned until somebody touched the file.
     #[test]
-    fn a_key_that_could_not_be_read_is_tried_again_and_the_last_good_one_signs_meanwhile() {
+    fn unreadable_key_is_retried_while_last_good_key_signs() {
         let dir = tempfile::tempdir().unwrap();
         let catalog = resource::load_dir(vec![("shop.yaml".into(), SHOP.into())]).unwrap();
-        let files = Files {
+        let files = KeyFiles {
             secrets: dir.path().into(),
             seen: None,
-            good: HashMap::new(),
-            unread: Vec::new(),
+            last_good: HashMap::new(),
+            unreadable: Vec::new(),
         };
         let path = files.path("shop");
         std::fs::create_dir(dir.path().join("shop")).unwrap();
@@ -215,9 +219,9 @@ spec:
         // It can be, and looks as at the last look.
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, pem.serialize_pem()).unwrap();
-        let stamps = HashMap::from([(path.clone(), Stamp::of(&path))]);
+        let stamps = HashMap::from([(path.clone(), FileStamp::from_path(&path))]);
         files.seen = Some((catalog.dkim().to_vec(), stamps));
         let (files, keys) = files.read(&catalog);
-        assert_eq!((signing(keys), files.unread.len()), (Some(1), 0));
+        assert_eq!((signing(keys), files.unreadable.len()), (Some(1), 0));
     }
 }

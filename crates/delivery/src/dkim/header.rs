@@ -26,7 +26,7 @@ const OVERSIGNED: [&str; 10] = [
 ];
 /// Fields that are oversigned when they are there. A relay that finds none adds them (RFC 6409 section 8, and Postfix does so
 /// to mail that it takes from others): signed as absent, they would break the signature of mail that nobody changed.
-const OVERSIGNED_IF_THERE: [&str; 2] = ["Date", "Message-ID"];
+const OVERSIGNED_IF_PRESENT: [&str; 2] = ["Date", "Message-ID"];
 /// Fields that are signed as often as they are there: mailing lists add them, and may (RFC 6376 section 5.4.1; RFC 8058
 /// section 4 wants the two for unsubscribing signed). Feedback loops ignore the last three unless
 /// they are signed.
@@ -61,29 +61,29 @@ pub(crate) struct Header {
 
 /// Finds the end of the header block in pieces of a message.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
-    gathered: BytesMut,
-    looked: usize,
+pub(super) struct HeaderScanner {
+    buffer: BytesMut,
+    scanned_len: usize,
 }
 
-impl Scan {
+impl HeaderScanner {
     /// Takes the next piece; the header block, and what came of the body.
     pub(super) fn push(&mut self, piece: Bytes) -> Option<Result<(Header, Bytes), Malformed>> {
         // The common case: all of it in the first piece, which need not be copied.
-        if self.gathered.is_empty()
+        if self.buffer.is_empty()
             && let Some(at) = memchr::memmem::find(&piece, b"\r\n\r\n")
         {
             return Some(split(piece, at + 2));
         }
-        self.gathered.extend_from_slice(&piece);
-        let from = self.looked.saturating_sub(3);
-        let found = memchr::memmem::find(&self.gathered[from..], b"\r\n\r\n");
+        self.buffer.extend_from_slice(&piece);
+        let from = self.scanned_len.saturating_sub(3);
+        let found = memchr::memmem::find(&self.buffer[from..], b"\r\n\r\n");
         let Some(at) = found.map(|at| from + at + 2) else {
-            self.looked = self.gathered.len();
+            self.scanned_len = self.buffer.len();
             // The edge lets no larger one in, but the trace field is its own.
-            return (self.looked > 2 * HEADER_BYTES_MAX).then_some(Err(Malformed));
+            return (self.scanned_len > 2 * HEADER_BYTES_MAX).then_some(Err(Malformed));
         };
-        Some(split(std::mem::take(&mut self.gathered).freeze(), at))
+        Some(split(std::mem::take(&mut self.buffer).freeze(), at))
     }
 }
 
@@ -171,14 +171,14 @@ impl Header {
 
     /// What `h=` lists, and the fields in that order, in their relaxed form (RFC 6376 section 3.4.2), without those that are `rewritten` on
     /// their way. `further` are signed like [`SIGNED`]. `None`: too many.
-    pub(super) fn signed(
+    pub(super) fn signed_fields(
         &self,
         further: &[Arc<str>],
         rewritten: &[Arc<str>],
     ) -> Option<(Vec<String>, Vec<u8>)> {
         let (mut names, mut text) = (Vec::new(), Vec::new());
         let always = OVERSIGNED.into_iter().map(|name| (name, Some(1)));
-        let if_there = OVERSIGNED_IF_THERE.into_iter().map(|name| (name, None));
+        let if_there = OVERSIGNED_IF_PRESENT.into_iter().map(|name| (name, None));
         let never = SIGNED.into_iter().map(|name| (name, Some(0)));
         let further = further.iter().map(|name| (&**name, Some(0)));
         let mut done: Vec<&str> = rewritten.iter().map(|name| &**name).collect();
@@ -196,7 +196,7 @@ impl Header {
             let count = instances.len() + over;
             names.extend(std::iter::repeat_n(name.to_owned(), count));
             for field in instances {
-                relax(name, self.value(field), &mut text);
+                append_relaxed(name, self.value(field), &mut text);
             }
         }
         Some((names, text))
@@ -215,7 +215,7 @@ fn field_end(block: &[u8], start: usize) -> usize {
 }
 
 /// Unfolded, with single spaces, and with nothing at the ends.
-fn relax(name: &str, value: &[u8], out: &mut Vec<u8>) {
+fn append_relaxed(name: &str, value: &[u8], out: &mut Vec<u8>) {
     out.extend(name.bytes().map(|byte| byte.to_ascii_lowercase()));
     out.push(b':');
     let start = out.len();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_domain_of_from_is_that_of_all_its_addresses_or_of_the_sender_among_them() {
+    fn author_domain_comes_from_from_field_or_sender() {
         let both = "From: a@shop.example, b@else.example\r\n";
         let by = |sender: &str| format!("{both}Sender: {sender}\r\n");
         let shop = || Ok("shop.example".to_owned());
@@ -275,11 +275,11 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_counted_from_below_and_once_more() {
+    fn fields_are_signed_bottom_up_and_oversigned() {
         let header = header(
             "Received: x\r\nTo: one\r\nFROM : a@b.example\r\nto:\r\n two\t three \r\nList-Id: l\r\nX: y\r\n",
         );
-        let (names, text) = header.signed(&[], &[]).unwrap();
+        let (names, text) = header.signed_fields(&[], &[]).unwrap();
         let count = |name: &str| names.iter().filter(|n| *n == name).count();
         assert_eq!((count("From"), count("To"), count("Cc")), (2, 3, 1));
         assert_eq!((count("List-Id"), count("Sender"), count("X")), (1, 0, 0));
@@ -291,9 +291,9 @@ mod tests {
 
     /// Postfix adds both to mail without them, and the signature must still hold there.
     #[test]
-    fn a_date_and_a_message_id_that_a_relay_may_add_are_not_signed_as_absent() {
+    fn missing_date_and_message_id_are_not_oversigned() {
         let count = |text: &str, name: &str| {
-            let (names, _) = header(text).signed(&[], &[]).unwrap();
+            let (names, _) = header(text).signed_fields(&[], &[]).unwrap();
             names.iter().filter(|n| *n == name).count()
         };
         let without = "From: a@b.example\r\n";
@@ -304,10 +304,10 @@ mod tests {
     }
 
     #[test]
-    fn what_the_next_hop_writes_itself_is_not_signed() {
+    fn fields_rewritten_by_next_hop_are_not_signed() {
         let header = header("From: a@b.example\r\nDate: now\r\nMessage-ID: <1@b>\r\n");
         let (names, text) = header
-            .signed(&[], &["date".into(), "Message-ID".into()])
+            .signed_fields(&[], &["date".into(), "Message-ID".into()])
             .unwrap();
         let has = |name: &str| names.iter().any(|one| one == name);
         assert!(has("From") && !has("Date") && !has("Message-ID"));
@@ -321,7 +321,9 @@ mod tests {
              X-Order: 1\r\nX-Theirs: 2\r\n",
         );
         let further = ["x-order", "X-Order", "SUBJECT", "X-Absent", "X-Theirs"].map(Arc::from);
-        let (names, text) = header.signed(&further, &["x-theirs".into()]).unwrap();
+        let (names, text) = header
+            .signed_fields(&further, &["x-theirs".into()])
+            .unwrap();
         let last = ["Feedback-ID", "CFBL-Address", "CFBL-Feedback-ID", "x-order"];
         assert_eq!(names[names.len() - last.len()..], last);
         assert_eq!(
@@ -331,20 +333,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_header_block_is_not_signed() {
+    fn malformed_header_is_not_signed() {
         for text in ["no colon\r\n", ": x\r\n", "a b: x\r\n", " folded: x\r\n"] {
             let parsed = Header::parse(Bytes::copy_from_slice(text.as_bytes()));
             assert_eq!(parsed.err(), Some(Malformed), "{text}");
         }
         let many = "To: x\r\n".repeat(INSTANCES_MAX + 1);
-        assert!(header(&many).signed(&[], &[]).is_none());
+        assert!(header(&many).signed_fields(&[], &[]).is_none());
     }
 
     #[test]
-    fn the_end_of_the_block_is_found_in_any_pieces() {
+    fn header_end_is_found_for_any_chunk_size() {
         let text = b"A: b\r\nC: d\r\n\r\nbody\r\n\r\n";
         for piece in 1..text.len() {
-            let mut scan = Scan::default();
+            let mut scan = HeaderScanner::default();
             let mut found = None;
             let mut rest = Vec::new();
             for part in text.chunks(piece) {

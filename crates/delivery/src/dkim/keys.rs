@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-use keys::{Fault, Kind, PrivateKey};
+use keys::{KeyAlgorithm, KeyError, PrivateKey};
 use mail_auth::common::crypto::{DkimKey, Ed25519Key, RsaKey, Sha256};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
@@ -41,7 +41,7 @@ impl SigningKey {
     ///
     /// # Errors
     /// It holds no private key, or one with which DKIM cannot sign.
-    pub fn from_pem(selector: impl Into<String>, pem: &[u8]) -> Result<SigningKey, Fault> {
+    pub fn from_pem(selector: impl Into<String>, pem: &[u8]) -> Result<SigningKey, KeyError> {
         SigningKey::new(selector, &keys::private_key(pem)?)
     }
 
@@ -49,12 +49,14 @@ impl SigningKey {
     ///
     /// # Errors
     /// DKIM cannot sign with it.
-    pub fn new(selector: impl Into<String>, private: &PrivateKey) -> Result<SigningKey, Fault> {
+    pub fn new(selector: impl Into<String>, private: &PrivateKey) -> Result<SigningKey, KeyError> {
         private.check_for_dkim()?;
         let der = private.pkcs8();
         // What the library says of a key is not passed on.
         let key = match private.kind() {
-            Kind::Ed25519 => Ed25519Key::from_pkcs8_maybe_unchecked_der(der).map(DkimKey::Ed25519),
+            KeyAlgorithm::Ed25519 => {
+                Ed25519Key::from_pkcs8_maybe_unchecked_der(der).map(DkimKey::Ed25519)
+            }
             _ => {
                 let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(der));
                 RsaKey::<Sha256>::from_key_der(der).map(DkimKey::Rsa)
@@ -62,7 +64,7 @@ impl SigningKey {
         };
         Ok(SigningKey {
             selector: selector.into(),
-            key: key.map_err(|_| Fault::Inconsistent)?,
+            key: key.map_err(|_| KeyError::Inconsistent)?,
         })
     }
 
@@ -114,7 +116,7 @@ pub struct SigningKeys {
 impl SigningKeys {
     /// Mail of this tenant from this domain (lower-case A-labels) is to be signed; with which keys is said by
     /// [`SigningKeys::add`].
-    pub fn domain(&mut self, tenant: &str, domain: &str, missing: MissingKey) {
+    pub fn add_domain(&mut self, tenant: &str, domain: &str, missing: MissingKey) {
         let domains = self.domains.entry(tenant.into()).or_default();
         domains.entry(domain.into()).or_default().missing = missing;
     }
@@ -153,12 +155,15 @@ impl SigningKeys {
         })
     }
 
-    pub(super) fn of(&self, tenant: &str, domain: &str) -> Option<&DomainKeys> {
+    pub(super) fn for_domain(&self, tenant: &str, domain: &str) -> Option<&DomainKeys> {
         self.domains.get(tenant)?.get(domain)
     }
 
     /// The keys that any tenant has for a domain, with that tenant.
-    pub(super) fn of_all(&self, domain: &str) -> impl Iterator<Item = (&str, &DomainKeys)> {
+    pub(super) fn for_domain_all_tenants(
+        &self,
+        domain: &str,
+    ) -> impl Iterator<Item = (&str, &DomainKeys)> {
         let all = self.domains.iter();
         all.filter_map(move |(tenant, of)| Some((tenant.as_str(), of.get(domain)?)))
     }

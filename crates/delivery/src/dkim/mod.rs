@@ -30,25 +30,25 @@ mod unsigned;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use lease::sharing::{Rewritten, SignatureScope};
+use lease::sharing::{RewrittenFields, SignatureScope};
 use mail::{Mailbox, Ulid};
 use proto::{QueueClient, v1};
-use resource::{Accepted, Catalog};
+use resource::{AcceptanceInfo, Catalog};
 use tokio::sync::watch;
 
 pub use self::keys::{Algorithm, MissingKey, SigningKey, SigningKeys};
-use crate::attempt::Work;
-use crate::configured::Configured;
-use crate::form::Form;
+use crate::attempt::DeliveryItem;
+use crate::configured::LiveConfig;
+use crate::form::MessageForm;
 use crate::header_edit::HeaderEdit;
-use crate::signature::{Signature, Signed};
+use crate::signature::{Signature, SigningResult};
 pub use files::watch_keys;
 use header::Header;
-use reading::Reading;
+use reading::MessageReader;
 use unsigned::Reason;
 
 /// Messages whose signatures are looked after before those that nobody holds any more are swept out.
-const SWEEP_AT: usize = 1024;
+const SWEEP_THRESHOLD: usize = 1024;
 
 /// The signatures of the messages in hand.
 #[derive(Debug)]
@@ -73,13 +73,13 @@ impl Signatures {
     }
 
     /// The place for a message's signature: the same for all its items in hand that have the same owner.
-    pub(crate) fn of(&self, message: Ulid, handout: &v1::Handout) -> Arc<Signature> {
-        let scope = SignatureScope::of(message, handout);
+    pub(crate) fn slot_for(&self, message: Ulid, handout: &v1::Handout) -> Arc<Signature> {
+        let scope = SignatureScope::for_handout(message, handout);
         let mut held = self.held();
         if let Some(found) = held.messages.get(&scope).and_then(Weak::upgrade) {
             return found;
         }
-        if held.messages.len() >= held.sweep_at.max(SWEEP_AT) {
+        if held.messages.len() >= held.sweep_at.max(SWEEP_THRESHOLD) {
             held.messages.retain(|_, weak| weak.strong_count() > 0);
             held.sweep_at = 2 * held.messages.len();
         }
@@ -95,18 +95,18 @@ impl Signatures {
     pub(crate) async fn sign(
         &self,
         queue: &QueueClient,
-        configured: &Configured,
-        work: &Work,
+        configured: &LiveConfig,
+        work: &DeliveryItem,
         edit: &HeaderEdit,
-        rewritten: &Rewritten,
-    ) -> Result<Signed, String> {
+        rewritten: &RewrittenFields,
+    ) -> Result<SigningResult, String> {
         let keys = self.keys.borrow().clone();
         if keys.is_empty() {
-            return Ok(Signed::default());
+            return Ok(SigningResult::default());
         }
         let signature = work.signature.slot(edit, rewritten);
-        let made =
-            signature.get_or_try_init(|| make(queue, configured, work, &keys, edit, rewritten));
+        let made = signature
+            .get_or_try_init(|| sign_message(queue, configured, work, &keys, edit, rewritten));
         made.await.cloned()
     }
 
@@ -122,37 +122,37 @@ impl Signatures {
 /// The body cannot be read now, for people.
 pub(crate) async fn read_header(
     queue: &QueueClient,
-    work: &Work,
+    work: &DeliveryItem,
 ) -> Result<Option<Header>, String> {
-    let message = Reading::begin(queue, work, &Form::Whole).await?;
+    let message = MessageReader::begin(queue, work, &MessageForm::Whole).await?;
     Ok(message.map(|message| message.header))
 }
 
 /// Reads the message once and signs it.
-async fn make(
+async fn sign_message(
     queue: &QueueClient,
-    configured: &Configured,
-    work: &Work,
+    configured: &LiveConfig,
+    work: &DeliveryItem,
     keys: &SigningKeys,
     edit: &HeaderEdit,
-    rewritten: &Rewritten,
-) -> Result<Signed, String> {
-    let of = work.handout.message.as_ref();
+    rewritten: &RewrittenFields,
+) -> Result<SigningResult, String> {
+    let metadata = work.handout.message.as_ref();
     // Anybody may write the tenant's domain into From of a message to one of its inbound domains. A report was written by the queue.
-    let Some(of) = of.filter(|m| m.has_principal || m.is_report) else {
-        return Ok(Signed::default());
+    let Some(metadata) = metadata.filter(|m| m.has_principal || m.is_report) else {
+        return Ok(SigningResult::default());
     };
     let unsigned = |reason, domain: &str| {
-        unsigned::tell(work, reason, domain);
-        Ok(Signed::default())
+        unsigned::report_unsigned(work, reason, domain);
+        Ok(SigningResult::default())
     };
     // What is no header block is sent on as it is; nobody could verify a signature over it.
-    let Some(message) = Reading::begin(queue, work, &Form::Whole).await? else {
+    let Some(message) = MessageReader::begin(queue, work, &MessageForm::Whole).await? else {
         return unsigned(Reason::Header, "");
     };
     let author = match message.header.edited(edit) {
         Some(header) if edit.single_signature && header.has("DKIM-Signature") => {
-            return Ok(Signed::default());
+            return Ok(SigningResult::default());
         }
         Some(header) => header.author_domain(),
         None => Err(Reason::Header),
@@ -162,23 +162,23 @@ async fn make(
         Err(reason) => return unsigned(reason, ""),
     };
     let catalog = configured.catalog.borrow().clone().unwrap_or_default();
-    let sender = Mailbox::parse(&of.return_path, true).ok();
+    let sender = Mailbox::parse(&metadata.return_path, true).ok();
     let sender = sender.map(|sender| sender.destination());
-    let accepted = Accepted {
-        tenant: &of.tenant,
-        at_ms: of.arrived_ms,
+    let accepted = AcceptanceInfo {
+        tenant: &metadata.tenant,
+        at_ms: metadata.arrived_ms,
         sender_domain: sender.as_ref().map_or("", |domain| domain.as_str()),
     };
-    let found = if of.is_report {
+    let found = if metadata.is_report {
         // The pool's `sender` may be in any tenant's domain.
         let is_foreign = catalog
             .owner_of(&author)
-            .is_some_and(|owner| *owner != *of.tenant);
-        of_report(&catalog, &author, accepted, keys)
+            .is_some_and(|owner| *owner != *metadata.tenant);
+        keys_for_dsn(&catalog, &author, accepted, keys)
             .filter(|_| edit.sender.is_none() || !is_foreign)
     } else {
-        whose(&catalog, &author, accepted, keys).or_else(|| {
-            let test_keys = keys.of(&of.tenant, configured.config.test_domain?)?;
+        keys_for_author(&catalog, &author, accepted, keys).or_else(|| {
+            let test_keys = keys.for_domain(&metadata.tenant, configured.config.test_domain?)?;
             Some((author.clone(), test_keys))
         })
     };
@@ -186,17 +186,17 @@ async fn make(
         return unsigned(Reason::OtherDomain, &author);
     };
     if keys.signing.is_empty() {
-        return Ok(without_key(work, &domain, keys));
+        return Ok(handle_missing_key(work, &domain, keys));
     }
     let whole = match message.finish(queue, work).await? {
-        None => Reading::converted(queue, work).await?,
+        None => MessageReader::converted(queue, work).await?,
         whole => whole,
     };
     let signed = whole.and_then(|whole| {
         let fields = whole
             .header
             .edited(edit)?
-            .signed(&keys.sign_headers, rewritten)?;
+            .signed_fields(&keys.sign_headers, rewritten)?;
         Some((fields, whole))
     });
     let Some((fields, whole)) = signed else {
@@ -216,8 +216,8 @@ async fn make(
         unix_seconds(),
     );
     Ok(match signed.selectors.is_empty() {
-        true => without_key(work, &domain, keys),
-        false => Signed {
+        true => handle_missing_key(work, &domain, keys),
+        false => SigningResult {
             form: whole.form,
             ..signed
         },
@@ -225,35 +225,35 @@ async fn make(
 }
 
 /// No key can sign: the message goes without, or waits.
-fn without_key(work: &Work, domain: &str, keys: &keys::DomainKeys) -> Signed {
+fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys) -> SigningResult {
     let must_wait = keys.missing == MissingKey::Defer;
     metrics::counter!("postroad_signatures_missing_total").increment(1);
     match must_wait {
         true => tracing::warn!(item = %work.item, domain, "the message waits for a DKIM key"),
-        false => unsigned::tell(work, Reason::NoKey, domain),
+        false => unsigned::report_unsigned(work, Reason::NoKey, domain),
     }
-    Signed {
+    SigningResult {
         must_wait,
-        ..Signed::default()
+        ..SigningResult::default()
     }
 }
 
 /// The domain that answers for the message, and its keys. For a domain that a wildcard covers it is the one above it, which has the
 /// records; where the wildcard has no keys yet, that domain's own sign.
-fn whose<'k>(
+fn keys_for_author<'k>(
     catalog: &Catalog,
     author: &str,
-    accepted: Accepted<'_>,
+    accepted: AcceptanceInfo<'_>,
     keys: &'k SigningKeys,
 ) -> Option<(String, &'k keys::DomainKeys)> {
     let usable = |declared: &str, author: &str| {
-        let found = keys.of(accepted.tenant, declared);
+        let found = keys.for_domain(accepted.tenant, declared);
         found.filter(|_| catalog.may_sign(declared, author, accepted))
     };
     if let Some(found) = usable(author, author) {
         return Some((author.to_owned(), found));
     }
-    let wildcard = match catalog.sender_of(author) {
+    let wildcard = match catalog.outbound_declaration(author) {
         Some(declared) => declared.to_owned(),
         // Mail that waits for what is declared no more.
         None => resource::wildcards_of(author).find(|one| usable(one, author).is_some())?,
@@ -270,20 +270,21 @@ fn whose<'k>(
 ///
 /// Only the keys of that domain's owner count, which is another tenant only for the relay's own name. Without a key a report leaves
 /// unsigned: late, it is of no use.
-fn of_report<'k>(
+fn keys_for_dsn<'k>(
     catalog: &Catalog,
     author: &str,
-    accepted: Accepted<'_>,
+    accepted: AcceptanceInfo<'_>,
     keys: &'k SigningKeys,
 ) -> Option<(String, &'k keys::DomainKeys)> {
     let owner = catalog.owner_of(author);
     let usable = |declared: &str| {
-        keys.of_all(declared).find_map(|(tenant, found)| {
-            let accepted = Accepted { tenant, ..accepted };
-            let may_sign = owner.is_none_or(|owner| owner == tenant)
-                && catalog.may_sign(declared, author, accepted);
-            (may_sign && !found.signing.is_empty()).then_some(found)
-        })
+        keys.for_domain_all_tenants(declared)
+            .find_map(|(tenant, found)| {
+                let accepted = AcceptanceInfo { tenant, ..accepted };
+                let may_sign = owner.is_none_or(|owner| owner == tenant)
+                    && catalog.may_sign(declared, author, accepted);
+                (may_sign && !found.signing.is_empty()).then_some(found)
+            })
     };
     let mut above = std::iter::successors(Some(author), |domain| Some(domain.split_once('.')?.1));
     above.find_map(|domain| {

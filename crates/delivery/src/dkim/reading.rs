@@ -1,17 +1,17 @@
 //! A message that is read to be signed: its header block first, which says whose it is, and then the rest.
 
 use bytes::Bytes;
-use mime::{Look, Takes};
+use mime::{ContentScan, NextHopSupport};
 use proto::QueueClient;
 
-use super::header::{Header, Scan};
+use super::header::{Header, HeaderScanner};
 use super::sign::BodyHash;
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::body::Body;
-use crate::form::{self, Form, Written};
+use crate::form::{self, ConversionStats, MessageForm};
 
 /// The header block is read.
-pub(super) struct Reading {
+pub(super) struct MessageReader {
     message: Body,
     pub(super) header: Header,
     /// What came of the body with it.
@@ -20,21 +20,21 @@ pub(super) struct Reading {
 }
 
 /// All of it is read.
-pub(super) struct Whole {
+pub(super) struct HashedMessage {
     pub(super) header: Header,
     pub(super) hash: BodyHash,
-    pub(super) form: Form,
+    pub(super) form: MessageForm,
 }
 
-impl Reading {
+impl MessageReader {
     /// Reads the header block of a message in this form. `None`: it has none that a verifier would read as we do.
     pub(super) async fn begin(
         queue: &QueueClient,
-        work: &Work,
-        form: &Form,
-    ) -> Result<Option<Reading>, String> {
+        work: &DeliveryItem,
+        form: &MessageForm,
+    ) -> Result<Option<MessageReader>, String> {
         let mut message = Body::new(work, form);
-        let mut scan = Scan::default();
+        let mut scan = HeaderScanner::default();
         let mut last = false;
         while !last {
             let bytes;
@@ -43,7 +43,7 @@ impl Reading {
                 None => {}
                 Some(Err(_)) => break,
                 Some(Ok((header, rest))) => {
-                    return Ok(Some(Reading {
+                    return Ok(Some(MessageReader {
                         message,
                         header,
                         rest,
@@ -58,13 +58,13 @@ impl Reading {
     /// Reads the message as every next hop takes it: converted, if it may be.
     pub(super) async fn converted(
         queue: &QueueClient,
-        work: &Work,
-    ) -> Result<Option<Whole>, String> {
-        let plan = form::plan(queue, work, Takes::default()).await?;
-        let form = plan.map_or(Form::Whole, |plan| {
-            Form::Converted(plan, Written::default())
+        work: &DeliveryItem,
+    ) -> Result<Option<HashedMessage>, String> {
+        let plan = form::plan(queue, work, NextHopSupport::default()).await?;
+        let form = plan.map_or(MessageForm::Whole, |plan| {
+            MessageForm::Converted(plan, ConversionStats::default())
         });
-        match Reading::begin(queue, work, &form).await? {
+        match MessageReader::begin(queue, work, &form).await? {
             Some(message) => message.read(queue, work, None).await,
             None => Ok(None),
         }
@@ -74,10 +74,10 @@ impl Reading {
     pub(super) async fn finish(
         self,
         queue: &QueueClient,
-        work: &Work,
-    ) -> Result<Option<Whole>, String> {
+        work: &DeliveryItem,
+    ) -> Result<Option<HashedMessage>, String> {
         let is_signed = mime::is_signed(self.header.block());
-        let look = (!is_signed).then(Look::default);
+        let look = (!is_signed).then(ContentScan::default);
         self.read(queue, work, look).await
     }
 
@@ -85,22 +85,22 @@ impl Reading {
     async fn read(
         mut self,
         queue: &QueueClient,
-        work: &Work,
-        mut look: Option<Look>,
-    ) -> Result<Option<Whole>, String> {
-        let mut finds = |bytes: &[u8]| {
+        work: &DeliveryItem,
+        mut look: Option<ContentScan>,
+    ) -> Result<Option<HashedMessage>, String> {
+        let mut needs_conversion = |bytes: &[u8]| {
             look.as_mut().is_some_and(|look| {
                 look.push(bytes);
-                !look.is_taken(false)
+                !look.is_acceptable(false)
             })
         };
-        if finds(self.header.block()) {
+        if needs_conversion(self.header.block()) {
             return Ok(None);
         }
         let mut hash = BodyHash::default();
         let mut bytes = std::mem::take(&mut self.rest);
         loop {
-            if finds(&bytes) {
+            if needs_conversion(&bytes) {
                 return Ok(None);
             }
             hash.update(&bytes);
@@ -111,7 +111,7 @@ impl Reading {
         }
         // A body that is damaged gets no signature, and is not sent either.
         self.message.check(work)?;
-        Ok(Some(Whole {
+        Ok(Some(HashedMessage {
             header: self.header,
             hash,
             form: self.message.form(),

@@ -7,20 +7,20 @@ use mail_auth::common::crypto::{
 use mail_auth::common::headers::{Writable, Writer};
 use mail_auth::dkim::{Canonicalization, Signature};
 
-use super::Signed;
-use super::body::Relaxed;
+use super::SigningResult;
+use super::body::RelaxedCanonicalizer;
 use super::keys::SigningKey;
 
 /// SHA-256 of a body's relaxed form.
 pub(super) struct BodyHash {
-    relaxed: Relaxed,
+    relaxed: RelaxedCanonicalizer,
     hash: <Sha256 as HashImpl>::Context,
 }
 
 impl Default for BodyHash {
     fn default() -> BodyHash {
         BodyHash {
-            relaxed: Relaxed::default(),
+            relaxed: RelaxedCanonicalizer::default(),
             hash: Sha256::hasher(),
         }
     }
@@ -40,12 +40,12 @@ impl BodyHash {
 }
 
 /// What is signed: the fields of `h=`, then the signature's own field without a signature (RFC 6376 section 3.7).
-struct Message<'a> {
+struct SigningInput<'a> {
     fields: &'a [u8],
     signature: &'a Signature,
 }
 
-impl Writable for Message<'_> {
+impl Writable for SigningInput<'_> {
     fn write(self, writer: &mut impl Writer) {
         writer.write(self.fields);
         self.signature.write(writer, false);
@@ -60,8 +60,8 @@ pub(super) fn fields(
     (names, text): (Vec<String>, Vec<u8>),
     body: BodyHash,
     unix_seconds: u64,
-) -> Signed {
-    let mut signed = Signed::default();
+) -> SigningResult {
+    let mut signed = SigningResult::default();
     let mut out = Vec::new();
     let bh = body.finish();
     for key in keys {
@@ -78,12 +78,12 @@ pub(super) fn fields(
             ..Signature::default()
         };
         signature.a = key.key().algorithm();
-        let message = Message {
+        let message = SigningInput {
             fields: &text,
             signature: &signature,
         };
         match key.key().sign(message) {
-            Ok(octets) => signature.b = octets,
+            Ok(bytes) => signature.b = bytes,
             Err(error) => {
                 tracing::error!(domain, selector = key.selector, %error, "a DKIM key cannot sign; the message goes without its signature");
                 continue;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use rcgen::{KeyPair, PKCS_ED25519, PKCS_RSA_SHA256};
 
-use super::header::Scan;
+use super::header::HeaderScanner;
 use super::*;
 
 fn key(selector: &str, algorithm: &'static rcgen::SignatureAlgorithm) -> SigningKey {
@@ -16,7 +16,7 @@ fn none() -> watch::Receiver<Arc<SigningKeys>> {
 }
 
 #[test]
-fn all_items_of_a_message_share_one_signature_as_long_as_one_is_held() {
+fn items_of_a_message_share_a_signature_while_referenced() {
     let signatures = Signatures::new(none());
     let id = |n| Ulid::from_parts(1, n);
     let of = |tenant: &str, has_principal| v1::Handout {
@@ -28,24 +28,30 @@ fn all_items_of_a_message_share_one_signature_as_long_as_one_is_held() {
         ..Default::default()
     };
     let ours = of("a", true);
-    let first = signatures.of(id(0), &ours);
-    assert!(Arc::ptr_eq(&first, &signatures.of(id(0), &ours)));
-    assert!(!Arc::ptr_eq(&first, &signatures.of(id(1), &ours)));
+    let first = signatures.slot_for(id(0), &ours);
+    assert!(Arc::ptr_eq(&first, &signatures.slot_for(id(0), &ours)));
+    assert!(!Arc::ptr_eq(&first, &signatures.slot_for(id(1), &ours)));
     // Another tenant's keys, or none, sign for these items of the same message.
-    assert!(!Arc::ptr_eq(&first, &signatures.of(id(0), &of("b", true))));
-    assert!(!Arc::ptr_eq(&first, &signatures.of(id(0), &of("a", false))));
+    assert!(!Arc::ptr_eq(
+        &first,
+        &signatures.slot_for(id(0), &of("b", true))
+    ));
+    assert!(!Arc::ptr_eq(
+        &first,
+        &signatures.slot_for(id(0), &of("a", false))
+    ));
     let old = Arc::downgrade(&first);
     drop(first);
     assert_eq!(old.strong_count(), 0);
     // What nobody holds takes no room for ever.
-    for n in 0..10 * SWEEP_AT as u128 {
-        drop(signatures.of(id(n), &ours));
+    for n in 0..10 * SWEEP_THRESHOLD as u128 {
+        drop(signatures.slot_for(id(n), &ours));
     }
-    assert!(signatures.held().messages.len() <= 2 * SWEEP_AT);
+    assert!(signatures.held().messages.len() <= 2 * SWEEP_THRESHOLD);
 }
 
 #[test]
-fn a_key_is_known_by_what_it_is_and_a_bad_one_says_what_to_do() {
+fn key_algorithm_is_detected_and_bad_keys_give_advice() {
     assert_eq!(key("a", &PKCS_RSA_SHA256).algorithm(), Algorithm::Rsa);
     assert_eq!(key("b", &PKCS_ED25519).algorithm(), Algorithm::Ed25519);
     let elliptic = KeyPair::generate().unwrap().serialize_pem();
@@ -56,9 +62,9 @@ fn a_key_is_known_by_what_it_is_and_a_bad_one_says_what_to_do() {
 }
 
 #[test]
-fn the_fields_name_domain_selector_and_what_they_cover() {
+fn signature_has_domain_selector_and_signed_fields() {
     let message = b"From: a@shop.example\r\nSubject: x\r\n\r\nbody\r\n";
-    let mut scan = Scan::default();
+    let mut scan = HeaderScanner::default();
     let (header, body) = scan.push(Bytes::from_static(message)).unwrap().unwrap();
     let mut hash = sign::BodyHash::default();
     hash.update(&body);
@@ -67,7 +73,7 @@ fn the_fields_name_domain_selector_and_what_they_cover() {
     let signed = sign::fields(
         &domain,
         &keys,
-        header.signed(&[], &[]).unwrap(),
+        header.signed_fields(&[], &[]).unwrap(),
         hash,
         1_700_000_000,
     );

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 
 /// What kept a message from being signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl fmt::Display for Reason {
 
 /// Counts and logs it, at the first attempt only: a message that is tried again has the same reason. Mail of strangers is not ours to
 /// sign, and a report leaves as it can.
-pub(super) fn tell(work: &Work, reason: Reason, domain: &str) {
+pub(super) fn report_unsigned(work: &DeliveryItem, reason: Reason, domain: &str) {
     let message = work.handout.message.as_ref();
     let is_ours = message.is_some_and(|message| message.has_principal);
     if !is_ours || work.handout.attempts > 0 {

@@ -34,9 +34,9 @@ pub(super) fn mailbox(name: &[u8], address: &str) -> Vec<u8> {
 /// The entries of a field's value that have a name or an address.
 pub(super) fn parse(value: &[u8]) -> Vec<Author> {
     let read = |entry: &[u8]| {
-        let addresses = author::of_header(&[&b"From:"[..], entry].concat());
+        let addresses = author::from_addresses(&[&b"From:"[..], entry].concat());
         Author {
-            name: phrase(&name_in(entry)),
+            name: phrase(&display_name(entry)),
             address: addresses.into_iter().flatten().last(),
         }
     };
@@ -73,7 +73,7 @@ fn entries(value: &[u8]) -> Vec<&[u8]> {
 
 /// The name as it is shown: what precedes the brackets, or else a comment as in
 /// `root (Cron Daemon)`, or else the words that are no address.
-fn name_in(entry: &[u8]) -> Vec<u8> {
+fn display_name(entry: &[u8]) -> Vec<u8> {
     let before = memchr::memrchr(b'<', entry).map(|at| entry[..at].trim_ascii());
     let comment = memchr::memchr(b'(', entry).zip(memchr::memrchr(b')', entry));
     let comment = comment.and_then(|(open, close)| entry.get(open + 1..close));

@@ -68,7 +68,7 @@ fn reply_to_is_written_only_with_an_address() {
 }
 
 #[test]
-fn the_account_is_the_only_author() {
+fn from_is_replaced_with_account_address() {
     let signed = "DKIM-Signature: d=shop.example\r\nFrom: Ann <Relay@shop.example>";
     for (before, after) in [
         (
@@ -93,7 +93,7 @@ fn the_account_is_the_only_author() {
 }
 
 #[test]
-fn of_several_signatures_the_authors_rsa_signature_stays() {
+fn single_signature_prefers_aligned_rsa() {
     let edit = HeaderEdit {
         sender: None,
         single_signature: true,

@@ -64,7 +64,7 @@ pub enum DialError {
 
 /// A connection for one URL. For HTTPS, the TLS handshake comes next.
 #[derive(Debug)]
-pub struct Dialed {
+pub struct DialedConnection {
     /// Leads to the host, or with `forwarding` to the proxy.
     pub socket: TcpStream,
     /// Only for plain HTTP. Must be applied to each request.
@@ -106,36 +106,40 @@ impl Dialer<'_> {
         let is_proxied = self.proxies.for_url(url)?.is_some();
         match lookup(url, self.resolver).await {
             Err(DialError::Lookup(_)) if is_proxied && self.proxy_may_resolve => Ok(Vec::new()),
-            Err(DialError::Lookup(why)) if is_proxied => Err(DialError::TenantLookup(why)),
+            Err(DialError::Lookup(error)) if is_proxied => Err(DialError::TenantLookup(error)),
             other => other,
         }
     }
 
     /// Connects to the URL's host. The caller has checked `addresses`.
-    pub async fn connect(&self, url: &Url, addresses: &[IpAddr]) -> Result<Dialed, DialError> {
+    pub async fn connect(
+        &self,
+        url: &Url,
+        addresses: &[IpAddr],
+    ) -> Result<DialedConnection, DialError> {
         if let Some(proxy) = self.proxies.for_url(url)? {
             let failed = |error| DialError::Proxy(proxy.variable, Box::new(error));
             let at = lookup(&proxy.url, self.resolver).await.map_err(failed)?;
             // To a proxy on another machine, a loopback address would mean that machine.
             if !addresses.iter().any(is_loopback) || at.iter().all(is_loopback) {
-                let dialed = self.through(proxy, &at, url, addresses).await;
+                let dialed = self.connect_via_proxy(proxy, &at, url, addresses).await;
                 return dialed.map_err(failed);
             }
         }
-        Ok(Dialed {
+        Ok(DialedConnection {
             socket: connect_any(addresses, url.port).await?,
             forwarding: None,
         })
     }
 
     /// Connects through the proxy, whose own addresses are `at`.
-    async fn through(
+    async fn connect_via_proxy(
         &self,
         proxy: &Proxy,
         at: &[IpAddr],
         url: &Url,
         addresses: &[IpAddr],
-    ) -> Result<Dialed, DialError> {
+    ) -> Result<DialedConnection, DialError> {
         // Many proxies allow CONNECT only to port 443. A tenant's plain HTTP needs a tunnel anyway,
         // because a proxy may route a forwarded request by its Host field.
         if self.proxy_may_resolve
@@ -143,7 +147,7 @@ impl Dialer<'_> {
             && let Ok(uri) = format!("http://{}{}", url.authority, url.path).parse::<Uri>()
         {
             let authorization = proxy.authorization.clone();
-            return Ok(Dialed {
+            return Ok(DialedConnection {
                 socket: connect_any(at, proxy.url.port).await?,
                 forwarding: Some(Forwarding { uri, authorization }),
             });
@@ -161,7 +165,7 @@ impl Dialer<'_> {
             error = match timeout(TUNNEL_TIMEOUT, tunnel(&mut socket, proxy, target)).await {
                 Ok(Ok(())) => {
                     let forwarding = None;
-                    return Ok(Dialed { socket, forwarding });
+                    return Ok(DialedConnection { socket, forwarding });
                 }
                 Ok(Err(error @ DialError::Refused(..))) => error,
                 Ok(Err(error)) => return Err(error),
@@ -180,7 +184,7 @@ async fn lookup(url: &Url, resolver: &Resolver) -> Result<Vec<IpAddr>, DialError
     match url.address() {
         Some(ip) => Ok(vec![ip]),
         None => resolver
-            .declared(&url.host)
+            .resolve_configured_host(&url.host)
             .await
             .map_err(DialError::Lookup),
     }

@@ -37,12 +37,16 @@ impl Fixture {
         let dns = Scripted::new().with_addresses("known.test", &addresses);
         Fixture {
             resolver: Resolver::scripted(Arc::new(dns)),
-            proxies: Proxies::of(&[("ALL_PROXY", proxy.as_str())]),
+            proxies: Proxies::from_pairs(&[("ALL_PROXY", proxy.as_str())]),
             requests,
         }
     }
 
-    async fn dial(&self, url: &str, proxy_may_resolve: bool) -> Result<Dialed, DialError> {
+    async fn dial(
+        &self,
+        url: &str,
+        proxy_may_resolve: bool,
+    ) -> Result<DialedConnection, DialError> {
         let url = Url::parse_allowing_http(url).unwrap();
         let dialer = Dialer {
             resolver: &self.resolver,

@@ -12,12 +12,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-pub use dial::{DialError, Dialed, Dialer, Forwarding};
+pub use dial::{DialError, DialedConnection, Dialer, Forwarding};
 pub use proxy::{InvalidProxy, Proxies};
 pub use url::Url;
 
 /// Does the TLS handshake for the URL's host name.
-pub async fn secure(
+pub async fn tls_handshake(
     tls: &TlsConnector,
     url: &Url,
     socket: TcpStream,
@@ -26,8 +26,8 @@ pub async fn secure(
     let name = name.map_err(|_| "its host has no name that a certificate could have")?;
     let stream = tls.connect(name, socket).await;
     stream.map_err(|error| {
-        let mut failure = crate::tls_failure::Failure::of(&error);
-        failure.forget_any_certificate();
+        let mut failure = crate::tls_failure::HandshakeFailure::from_io_error(&error);
+        failure.strip_any_certificate_advice();
         format!("no TLS: {}", failure.text)
     })
 }

@@ -60,7 +60,7 @@ impl Proxy {
 
 /// An entry of `NO_PROXY`.
 #[derive(Clone, Debug)]
-struct Exception {
+struct NoProxyEntry {
     hosts: Hosts,
     port: Option<u16>,
 }
@@ -73,8 +73,8 @@ enum Hosts {
     Domain(String),
 }
 
-impl Exception {
-    fn parse(entry: &str) -> Exception {
+impl NoProxyEntry {
+    fn parse(entry: &str) -> NoProxyEntry {
         let is_bare_ipv6 = entry.parse::<IpAddr>().is_ok();
         let split = entry.rsplit_once(':').filter(|_| !is_bare_ipv6);
         let split = split.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
@@ -86,7 +86,7 @@ impl Exception {
             None if host == "*" => Hosts::All,
             None => Hosts::Domain(normalize(host.trim_start_matches(['*', '.']))),
         };
-        Exception { hosts, port }
+        NoProxyEntry { hosts, port }
     }
 
     fn matches(&self, url: &Url) -> bool {
@@ -114,7 +114,7 @@ fn normalize(name: &str) -> String {
 pub struct Proxies {
     https: Option<Result<Proxy, InvalidProxy>>,
     http: Option<Result<Proxy, InvalidProxy>>,
-    exceptions: Vec<Exception>,
+    exceptions: Vec<NoProxyEntry>,
 }
 
 impl Proxies {
@@ -156,7 +156,7 @@ impl Proxies {
         Proxies {
             https: proxy(["https_proxy", "HTTPS_PROXY"]),
             http: proxy(["http_proxy", "HTTP_PROXY"]),
-            exceptions: entries.map(Exception::parse).collect(),
+            exceptions: entries.map(NoProxyEntry::parse).collect(),
         }
     }
 
@@ -178,7 +178,7 @@ impl Proxies {
 
 #[cfg(test)]
 impl Proxies {
-    pub(super) fn of(variables: &[(&str, &str)]) -> Proxies {
+    pub(super) fn from_pairs(variables: &[(&str, &str)]) -> Proxies {
         Proxies::from_variables(|name| {
             let found = variables.iter().find(|(one, _)| *one == name);
             found.map(|(_, value)| (*value).to_owned())
@@ -193,7 +193,7 @@ mod tests {
     /// The proxy for a URL as `HOST:PORT`, `direct`, or the error.
     fn route(variables: &[(&str, &str)], url: &str) -> String {
         let url = Url::parse_allowing_http(url).unwrap();
-        match Proxies::of(variables).for_url(&url) {
+        match Proxies::from_pairs(variables).for_url(&url) {
             Ok(Some(proxy)) => format!("{}:{}", proxy.url.host, proxy.url.port),
             Ok(None) => "direct".to_owned(),
             Err(error) => error.to_string(),

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_url_is_https_and_names_a_host_and_no_user() {
+    fn url_requires_https_and_host_without_userinfo() {
         let url = Url::parse("https://login.example/t/oauth2/v2.0/token?a=b").unwrap();
         assert_eq!((url.host.as_str(), url.port), ("login.example", 443));
         assert_eq!(url.path, "/t/oauth2/v2.0/token?a=b");

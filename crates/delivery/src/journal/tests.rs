@@ -28,18 +28,20 @@ fn item(number: u32) -> ItemId {
 }
 
 #[test]
-fn a_restart_finds_what_was_sent_what_came_back_and_nothing_settled() {
+fn replay_returns_only_unsettled_items() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut journal, replay) = Journal::open(dir.path()).expect("opens");
     assert_eq!(replay, Replay::default());
     for number in 0..3 {
-        journal.sent_dot(&request(number, "lost")).expect("written");
+        journal
+            .record_final_dot(&request(number, "lost"))
+            .expect("written");
     }
-    journal.got(&request(1, "250")).expect("written");
-    journal.got(&request(2, "250")).expect("written");
-    journal.settled(item(2)).expect("noted");
+    journal.record_results(&request(1, "250")).expect("written");
+    journal.record_results(&request(2, "250")).expect("written");
+    journal.remove_item(item(2)).expect("noted");
     journal.flush().expect("written");
-    let kept = [0, 1, 2].map(|number| journal.kept(item(number)));
+    let kept = [0, 1, 2].map(|number| journal.stored_results(item(number)));
     let lost = Some(request(0, "lost"));
     assert_eq!(kept, [lost, Some(request(1, "250")), None]);
     assert!(matches!(Journal::open(dir.path()), Err(Error::Locked(_))));
@@ -48,7 +50,7 @@ fn a_restart_finds_what_was_sent_what_came_back_and_nothing_settled() {
     assert_eq!(
         replay,
         Replay {
-            got: vec![request(1, "250")],
+            results: vec![request(1, "250")],
             past_dot: vec![request(0, "lost")]
         }
     );
@@ -62,17 +64,22 @@ fn another_file_is_not_overwritten() {
         b"someone's notes, and long enough",
     )
     .expect("written");
-    assert!(matches!(Journal::open(dir.path()), Err(Error::Foreign(_))));
+    assert!(matches!(
+        Journal::open(dir.path()),
+        Err(Error::UnknownFormat(_))
+    ));
 }
 
 #[test]
-fn zeros_that_a_power_loss_left_are_no_reason_to_stay_away() {
+fn zero_filled_file_is_treated_as_empty() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("journal");
     std::fs::write(&path, [0u8; 5000]).expect("written");
     let (mut journal, replay) = Journal::open(dir.path()).expect("opens");
     assert_eq!(replay, Replay::default());
-    journal.sent_dot(&request(1, "lost")).expect("written");
+    journal
+        .record_final_dot(&request(1, "lost"))
+        .expect("written");
     drop(journal);
     let (journal, replay) = Journal::open(dir.path()).expect("opens");
     assert_eq!(replay.past_dot, [request(1, "lost")]);
@@ -81,36 +88,43 @@ fn zeros_that_a_power_loss_left_are_no_reason_to_stay_away() {
     let mut others = [0u8; 5000];
     others[4999] = 1;
     std::fs::write(&path, others).expect("written");
-    assert!(matches!(Journal::open(dir.path()), Err(Error::Foreign(_))));
+    assert!(matches!(
+        Journal::open(dir.path()),
+        Err(Error::UnknownFormat(_))
+    ));
 }
 
 #[test]
-fn what_a_rewrite_left_half_done_is_overwritten() {
+fn leftover_compaction_file_is_overwritten() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut journal, _) = Journal::open(dir.path()).expect("opens");
-    journal.sent_dot(&request(1, "lost")).expect("written");
+    journal
+        .record_final_dot(&request(1, "lost"))
+        .expect("written");
     drop(journal);
     std::fs::write(dir.path().join("journal.new"), [7u8; 5000]).expect("written");
     for number in 2..4 {
         let (mut journal, _) = Journal::open(dir.path()).expect("opens");
-        journal.sent_dot(&request(number, "lost")).expect("written");
+        journal
+            .record_final_dot(&request(number, "lost"))
+            .expect("written");
     }
     let (_, replay) = Journal::open(dir.path()).expect("opens");
     assert_eq!(replay.past_dot.len(), 3);
 }
 
 #[test]
-fn the_file_does_not_grow_with_what_is_settled() {
+fn compaction_bounds_file_size() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut journal, _) = Journal::open(dir.path()).expect("opens");
     journal
-        .sent_dot(&request(u32::MAX, "stays"))
+        .record_final_dot(&request(u32::MAX, "stays"))
         .expect("written");
     for number in 0..40_000 {
         journal
-            .got(&request(number, &"x".repeat(300)))
+            .record_results(&request(number, &"x".repeat(300)))
             .expect("written");
-        journal.settled(item(number)).expect("noted");
+        journal.remove_item(item(number)).expect("noted");
     }
     assert!(journal.length < 2 * COMPACT_BYTES_MIN, "{}", journal.length);
     drop(journal);
@@ -145,9 +159,9 @@ proptest! {
         let mut states = vec![journal.live.clone()];
         for step in &steps {
             match step {
-                Step::Dot(n) => journal.sent_dot(&request(*n, "lost")),
-                Step::Got(n) => journal.got(&request(*n, "250")),
-                Step::Settled(n) => journal.settled(item(*n)),
+                Step::Dot(n) => journal.record_final_dot(&request(*n, "lost")),
+                Step::Got(n) => journal.record_results(&request(*n, "250")),
+                Step::Settled(n) => journal.remove_item(item(*n)),
             }.and_then(|()| journal.flush()).expect("written");
             states.push(journal.live.clone());
         }
@@ -165,10 +179,10 @@ proptest! {
 
     /// A flipped bit is found by the CRC and ends the reading there.
     #[test]
-    fn damage_ends_the_reading(count in 1u32..10, at in 0.0..1.0f64, bit in 0..8u8) {
+    fn replay_stops_at_corrupt_record(count in 1u32..10, at in 0.0..1.0f64, bit in 0..8u8) {
         let mut bytes = Vec::new();
         for number in 0..count {
-            let mut payload = vec![GOT];
+            let mut payload = vec![RESULTS];
             request(number, "250").encode_raw(&mut payload);
             frame(&payload, &mut bytes);
         }

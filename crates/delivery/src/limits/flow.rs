@@ -7,25 +7,25 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use lease::{BYTES_IN_HAND_MAX, ITEMS_IN_HAND_MAX, Lane, WINDOW_DEFAULT};
+use lease::{LEASED_BYTES_MAX, LEASED_ITEMS_MAX, Lane, WINDOW_DEFAULT};
 use tokio::sync::Notify;
 
 use crate::mutex::lock;
 
 /// Seats of the hand. An item takes one, and a large one as many as its part of the hand's octets.
-const SEATS: usize = ITEMS_IN_HAND_MAX as usize;
-const SEAT_OCTETS: usize = BYTES_IN_HAND_MAX as usize / SEATS;
+const SEATS: usize = LEASED_ITEMS_MAX as usize;
+const SEAT_BYTES: usize = LEASED_BYTES_MAX as usize / SEATS;
 /// A flow gets more seats while it has less than this part of the free ones, as with the queue's credit.
-const FREE_PART: usize = 4;
+const FREE_SEATS_DIVISOR: usize = 4;
 /// Items that a flow may always have: some to send while the next ones come.
 const ITEMS_MIN: usize = 4;
 /// Under a rate, a node keeps what it sends in this time.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+const RATE_BUFFER_TIME: Duration = Duration::from_secs(10);
 /// How long woken lanes get before further ones are woken; and how long if nothing came of them.
-const WAKE_EVERY: Duration = Duration::from_millis(20);
-const WAKE_IN_VAIN_AFTER: Duration = Duration::from_millis(200);
+const WAKE_INTERVAL: Duration = Duration::from_millis(20);
+const EMPTY_WAKE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a woken lane may fill the room before it takes its turn with the parked ones again.
-const WOKEN_FOR: Duration = Duration::from_secs(2);
+const WAKE_PRIORITY_TIME: Duration = Duration::from_secs(2);
 /// Lanes that one flow wakes at once.
 const WAKES_MAX: usize = 1_000;
 /// Lanes that one flow remembers: some 200 octets each. Further ones wake by time.
@@ -47,7 +47,7 @@ struct Parked {
     woken_at: Option<Instant>,
     last_woken: usize,
     /// Wakes in a row of which nothing came: other nodes had delivered that mail.
-    in_vain: u32,
+    empty_wakes: u32,
 }
 
 #[derive(Debug)]
@@ -58,12 +58,12 @@ pub(crate) struct Flow {
     items: AtomicUsize,
     seats: AtomicUsize,
     /// Items that its rate allows in hand; `usize::MAX` without a rate.
-    by_rate: AtomicUsize,
+    rate_capacity: AtomicUsize,
     /// Its mail has had to wait for a connection.
     is_slow: AtomicBool,
     has_parked: AtomicBool,
     /// Items that came since the last wake, whether there was room or not.
-    came: AtomicUsize,
+    arrivals: AtomicUsize,
     parked: Mutex<Parked>,
 }
 
@@ -96,23 +96,23 @@ impl Flow {
             capacity,
             items: AtomicUsize::new(0),
             seats: AtomicUsize::new(0),
-            by_rate: AtomicUsize::new(usize::MAX),
+            rate_capacity: AtomicUsize::new(usize::MAX),
             is_slow: AtomicBool::new(false),
             has_parked: AtomicBool::new(false),
-            came: AtomicUsize::new(0),
+            arrivals: AtomicUsize::new(0),
             parked: Mutex::default(),
         }
     }
 
     /// What each of so many nodes keeps in hand under this rate.
-    pub(crate) fn room_by_rate(per_hour: u32, nodes: u32) -> usize {
-        let items = u64::from(per_hour) * KEPT_FOR.as_secs() / 3600 / u64::from(nodes);
+    pub(crate) fn capacity_for_rate(per_hour: u32, nodes: u32) -> usize {
+        let items = u64::from(per_hour) * RATE_BUFFER_TIME.as_secs() / 3600 / u64::from(nodes);
         (items as usize).max(ITEMS_MIN)
     }
 
     pub(crate) fn set_rate(&self, per_hour: Option<u32>, nodes: u32) {
-        let room = per_hour.map_or(usize::MAX, |rate| Flow::room_by_rate(rate, nodes));
-        self.by_rate.store(room, Relaxed);
+        let room = per_hour.map_or(usize::MAX, |rate| Flow::capacity_for_rate(rate, nodes));
+        self.rate_capacity.store(room, Relaxed);
     }
 
     pub(crate) fn set_slow(&self) {
@@ -128,13 +128,15 @@ impl Flow {
     fn room(&self) -> usize {
         let free = SEATS.saturating_sub(self.capacity.taken.load(Relaxed));
         let each = (self.seats.load(Relaxed) / self.items().max(1)).max(1);
-        let room = (free / FREE_PART / each).min(self.by_rate.load(Relaxed));
+        let room = (free / FREE_SEATS_DIVISOR / each).min(self.rate_capacity.load(Relaxed));
         room.max(ITEMS_MIN)
     }
 
     /// Mail that flows freely is bounded by its windows alone.
     fn is_bounded(&self) -> bool {
-        self.by_rate.load(Relaxed) < usize::MAX || self.is_slow.load(Relaxed) || self.has_parked()
+        self.rate_capacity.load(Relaxed) < usize::MAX
+            || self.is_slow.load(Relaxed)
+            || self.has_parked()
     }
 
     /// Whether it would have more than its room without so many of its items.
@@ -152,18 +154,21 @@ impl Flow {
         if !self.is_bounded() {
             return true;
         }
-        self.came.fetch_add(1, Relaxed);
+        self.arrivals.fetch_add(1, Relaxed);
         let is_woken = || {
             let parked = lock(&self.parked);
-            let mut recent = parked.woken.iter().filter(|(_, at)| now < *at + WOKEN_FOR);
+            let mut recent = parked
+                .woken
+                .iter()
+                .filter(|(_, at)| now < *at + WAKE_PRIORITY_TIME);
             recent.any(|(lane, _)| lane.shard == shard && *lane.destination == *destination)
         };
         let (items, room) = (self.items(), self.room());
         items < room / 2 || items < room && (is_urgent || !self.has_parked() || is_woken())
     }
 
-    pub(crate) fn seat(self: Arc<Flow>, octets: usize) -> Seat {
-        let seats = 1 + octets / SEAT_OCTETS;
+    pub(crate) fn seat(self: Arc<Flow>, bytes: usize) -> Seat {
+        let seats = 1 + bytes / SEAT_BYTES;
         self.capacity.taken.fetch_add(seats, Relaxed);
         self.seats.fetch_add(seats, Relaxed);
         self.items.fetch_add(1, Relaxed);
@@ -187,26 +192,26 @@ impl Flow {
     pub(crate) fn wake(&self, may: impl Fn(&Lane) -> bool, now: Instant) -> Vec<Lane> {
         let (items, room) = (self.items(), self.room());
         let parked = &mut *lock(&self.parked);
-        let came = self.came.load(Relaxed);
-        let is_fed = came > 0;
+        let arrivals = self.arrivals.load(Relaxed);
+        let is_fed = arrivals > 0;
         let after = if is_fed {
-            WAKE_EVERY
+            WAKE_INTERVAL
         } else {
-            WAKE_IN_VAIN_AFTER
+            EMPTY_WAKE_INTERVAL
         };
         if items > room / 2 || parked.woken_at.is_some_and(|at| now < at + after) {
             return Vec::new();
         }
-        parked.in_vain = match is_fed || parked.woken_at.is_none() {
+        parked.empty_wakes = match is_fed || parked.woken_at.is_none() {
             true => 0,
-            false => (parked.in_vain + 1).min(WAKES_MAX.ilog2()),
+            false => (parked.empty_wakes + 1).min(WAKES_MAX.ilog2()),
         };
         // A lane brings one item or a whole window: as many as the last ones did.
-        let each = came
+        let each = arrivals
             .checked_div(parked.last_woken)
             .unwrap_or(WINDOW_DEFAULT as usize);
         let count = ((room - items) / 2 / each.max(1)).clamp(1, 2 * parked.last_woken.max(1));
-        let count = count.max(1 << parked.in_vain).min(WAKES_MAX);
+        let count = count.max(1 << parked.empty_wakes).min(WAKES_MAX);
         let mut lanes = Vec::new();
         for _ in 0..parked.order.len().min(WAKES_MAX) {
             let Some(lane) = parked.order.pop_front_if(|_| lanes.len() < count) else {
@@ -219,19 +224,21 @@ impl Flow {
                 parked.order.push_back(lane);
             }
         }
-        parked.woken.retain(|(_, at)| now < *at + WOKEN_FOR);
+        parked
+            .woken
+            .retain(|(_, at)| now < *at + WAKE_PRIORITY_TIME);
         parked
             .woken
             .extend(lanes.iter().map(|lane| (lane.clone(), now)));
         parked.woken_at = Some(now);
         parked.last_woken = lanes.len();
-        self.came.store(0, Relaxed);
+        self.arrivals.store(0, Relaxed);
         self.has_parked.store(!parked.order.is_empty(), Relaxed);
         lanes
     }
 
     /// The lanes that are chosen, whatever the room: their mail may go elsewhere now.
-    pub(crate) fn wake_chosen(&self, is_chosen: impl Fn(&Lane) -> bool) -> Vec<Lane> {
+    pub(crate) fn wake_matching(&self, is_chosen: impl Fn(&Lane) -> bool) -> Vec<Lane> {
         let parked = &mut *lock(&self.parked);
         let chosen: Vec<Lane> = parked.lanes.extract_if(|lane| is_chosen(lane)).collect();
         parked.order.retain(|lane| parked.lanes.contains(lane));
@@ -270,21 +277,21 @@ mod tests {
         }
     }
 
-    fn fill(flow: &Arc<Flow>, destination: &str, octets: usize, now: Instant) -> Vec<Seat> {
+    fn fill(flow: &Arc<Flow>, destination: &str, bytes: usize, now: Instant) -> Vec<Seat> {
         let more = || {
             flow.admits((0, destination), false, now)
-                .then(|| flow.clone().seat(octets))
+                .then(|| flow.clone().seat(bytes))
         };
         std::iter::from_fn(more).take(SEATS).collect()
     }
 
     #[test]
     fn slow_flows_leave_room_for_the_next_one_whatever_their_size() {
-        for octets in [1_000, 200_000] {
+        for bytes in [1_000, 200_000] {
             let (capacity, now) = (Arc::default(), Instant::now());
-            let fill = |_| fill(&flow(&capacity, Some(u32::MAX)), "d", octets, now);
+            let fill = |_| fill(&flow(&capacity, Some(u32::MAX)), "d", bytes, now);
             let seats: Vec<_> = (0..10).map(fill).collect();
-            assert!(capacity.taken.load(Relaxed) < SEATS - 100, "{octets}");
+            assert!(capacity.taken.load(Relaxed) < SEATS - 100, "{bytes}");
             drop(seats);
             assert_eq!(capacity.taken.load(Relaxed), 0);
         }
@@ -304,16 +311,16 @@ mod tests {
     }
 
     #[test]
-    fn lanes_that_others_have_emptied_are_passed_quickly_and_paused_ones_stay() {
+    fn empty_lanes_are_skipped_quickly_and_paused_stay_parked() {
         let (flow, mut now) = (flow(&Arc::default(), Some(60)), Instant::now());
         flow.park(&lane("paused"));
         for n in 0..5_000 {
             flow.park(&lane(&n.to_string()));
         }
         for _ in 0..20 {
-            now += WAKE_IN_VAIN_AFTER;
+            now += EMPTY_WAKE_INTERVAL;
             flow.wake(|lane| *lane.destination != *"paused", now);
         }
-        assert_eq!(flow.wake_chosen(|_| true), [lane("paused")]);
+        assert_eq!(flow.wake_matching(|_| true), [lane("paused")]);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lease::Lane;
-use pacing::RATE_SPAN;
+use pacing::RATE_WINDOW;
 use resource::{SmartHost, Target, TlsPolicy};
 
 use super::flow::{Capacity, Flow};
@@ -14,7 +14,7 @@ use crate::mutex::lock;
 use crate::resolve::RouteKey;
 
 /// How long a destination's backlog counts after its last hand-out told it, unless its lane is parked.
-const BACKLOG_KEPT_FOR: Duration = Duration::from_secs(30);
+const BACKLOG_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct Provider {
@@ -23,11 +23,11 @@ pub(crate) struct Provider {
     /// It is known or declared. There are few of those, so each has its metrics.
     pub(crate) is_named: bool,
     capacity: Arc<Capacity>,
-    state: Mutex<State>,
+    state: Mutex<ProviderState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ProviderState {
     /// By tenant; one for each class.
     flows: HashMap<Arc<str>, Vec<Arc<Flow>>>,
     /// Messages that it took, in groups of a second.
@@ -37,8 +37,8 @@ struct State {
 }
 
 /// The same on every node and in every version.
-fn tagged(name: &str, whole: &str) -> String {
-    let tag = mail::Digest::of(whole.as_bytes());
+fn key_with_hash(name: &str, whole: &str) -> String {
+    let tag = mail::Digest::compute(whole.as_bytes());
     let tag: String = tag.0[..8]
         .iter()
         .map(|octet| format!("{octet:02x}"))
@@ -67,7 +67,7 @@ fn server(target: &Target) -> String {
 
 /// Each account at a smart host has limits of its own, and so has each tenant without a login.
 pub(super) fn smart_host_key(host: &SmartHost) -> String {
-    tagged(&host.target.host.to_string(), &account(host))
+    key_with_hash(&host.target.host.to_string(), &account(host))
 }
 
 pub(super) fn key(via: &RouteKey) -> Arc<str> {
@@ -87,7 +87,7 @@ pub(super) fn key(via: &RouteKey) -> Arc<str> {
         ),
     };
     let name = first.as_ref().or(all.first()).map_or("", |name| name);
-    tagged(name, &all.join("\n")).into()
+    key_with_hash(name, &all.join("\n")).into()
 }
 
 impl Provider {
@@ -133,30 +133,30 @@ impl Provider {
         match accepted.back_mut() {
             Some((since, count)) if now < *since + Duration::from_secs(1) => *count += 1,
             _ => {
-                accepted.retain(|(since, _)| now < *since + RATE_SPAN);
+                accepted.retain(|(since, _)| now < *since + RATE_WINDOW);
                 accepted.push_back((now, 1));
             }
         }
     }
 
-    /// The messages that it took within [`RATE_SPAN`].
-    pub(crate) fn accepted_lately(&self, now: Instant) -> u32 {
+    /// The messages that it took within [`RATE_WINDOW`].
+    pub(crate) fn recently_accepted(&self, now: Instant) -> u32 {
         let state = lock(&self.state);
         let groups = state.accepted.iter();
-        let recent = groups.filter(|(since, _)| now < *since + RATE_SPAN);
+        let recent = groups.filter(|(since, _)| now < *since + RATE_WINDOW);
         recent.map(|(_, count)| count).sum()
     }
 
-    /// The queue has so many items of a destination waiting on a shard. `kept_for`: how long that is believed, if not as usual.
+    /// The queue has so many items of a destination waiting on a shard. `ttl`: how long that is believed, if not as usual.
     pub(crate) fn note_backlog(
         &self,
         (shard, destination): (u32, &str),
         items: u64,
-        kept_for: Option<Duration>,
+        ttl: Option<Duration>,
         now: Instant,
     ) {
         if self.is_named && items > 0 {
-            let until = now + kept_for.unwrap_or(BACKLOG_KEPT_FOR);
+            let until = now + ttl.unwrap_or(BACKLOG_TTL);
             let backlog = &mut lock(&self.state).backlog;
             backlog.insert((shard, destination.into()), (items, until));
         }
@@ -176,7 +176,7 @@ impl Provider {
     }
 
     /// Forgets the flows without mail. Says whether none is left.
-    pub(super) fn tidy(&self) -> bool {
+    pub(super) fn prune_flows(&self) -> bool {
         let flows = &mut lock(&self.state).flows;
         flows.retain(|_, of_tenant| {
             of_tenant.retain(|flow| Arc::strong_count(flow) > 1);

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pacing::{LONG_PAUSE, hourly, millis};
+use pacing::{LONG_PAUSE, hourly_rate, millis};
 use proto::v1;
 use resource::pacing::{Pacing, SharedLimits};
 use resource::{Catalog, SmartHost};
@@ -16,7 +16,7 @@ use crate::resolve::RouteKey;
 #[derive(Clone, Debug)]
 struct Throttle {
     /// Its `paused_ms` is as of when it came.
-    said: v1::Throttle,
+    throttle: v1::Throttle,
     until: Instant,
     /// The allocator has not confirmed it. It ends with its pause.
     is_local: bool,
@@ -38,34 +38,36 @@ pub(crate) struct Rules {
 
 /// What the rules mean for one next hop.
 #[derive(Debug)]
-pub(crate) struct Terms {
+pub(crate) struct EffectiveLimits {
     pub(crate) rules: Arc<Rules>,
     pub(crate) limits: Vec<v1::SharedLimit>,
     pub(crate) slow_start: bool,
     /// The provider has asked for patience, and nothing begins before then.
-    pub(crate) throttled: Option<Instant>,
+    pub(crate) throttled_until: Option<Instant>,
     /// The lowest rate.
     pub(crate) per_hour: Option<u32>,
     pub(crate) messages_per_connection: Option<u32>,
 }
 
-impl Terms {
+impl EffectiveLimits {
     pub(crate) fn revision(&self) -> u64 {
         self.rules.revision
     }
 
     /// Its connections need slots.
     pub(crate) fn is_limited(&self) -> bool {
-        !self.limits.is_empty() || self.throttled.is_some()
+        !self.limits.is_empty() || self.throttled_until.is_some()
     }
 
     /// Each message of this tenant needs a permit.
     pub(crate) fn is_metered(&self, tenant: &str) -> bool {
-        self.per_hour.is_some() || self.throttled.is_some() || self.rules.tenant(tenant).is_some()
+        self.per_hour.is_some()
+            || self.throttled_until.is_some()
+            || self.rules.tenant(tenant).is_some()
     }
 
     pub(crate) fn is_paused(&self, now: Instant) -> bool {
-        self.throttled.is_some_and(|until| now < until)
+        self.throttled_until.is_some_and(|until| now < until)
     }
 }
 
@@ -102,7 +104,7 @@ fn smart_host_field(host: &SmartHost) -> String {
 }
 
 impl Rules {
-    pub(super) fn declare(&mut self, catalog: &Catalog) {
+    pub(super) fn apply_catalog(&mut self, catalog: &Catalog) {
         self.pacing = catalog.pacing().clone();
         let (pool, limits) = catalog.pool_limits();
         let field = format!("spec.poolLimits of the DeliveryPool {pool}");
@@ -117,7 +119,7 @@ impl Rules {
     }
 
     /// Takes what the allocator says. `unix_ms`: this node's wall clock.
-    pub(crate) fn restrict(&mut self, all: v1::Restrictions, now: Instant, unix_ms: u64) {
+    pub(crate) fn apply_restrictions(&mut self, all: v1::Restrictions, now: Instant, unix_ms: u64) {
         let end = |pause: &v1::ManualPause| {
             let left = Duration::from_millis(pause.until_ms.saturating_sub(unix_ms));
             now.checked_add(left).filter(|_| pause.until_ms > 0)
@@ -126,36 +128,42 @@ impl Rules {
             .map(|pause| (pause.clone(), end(pause)))
             .collect();
         let before = std::mem::take(&mut self.throttles).into_values().flatten();
-        for said in all.throttles {
-            let until = now + Duration::from_millis(said.paused_ms.into());
-            self.throttle(said, until, false);
+        for requested in all.throttles {
+            let until = now + Duration::from_millis(requested.paused_ms.into());
+            self.throttle(requested, until, false);
         }
         for local in before.filter(|one| one.is_local && now < one.until) {
-            let confirms = |one: &Throttle| one.said.tenant == local.said.tenant && now < one.until;
-            if !self.throttles_of(&local.said.provider).any(confirms) {
-                self.throttle(local.said, local.until, true);
+            let confirms =
+                |one: &Throttle| one.throttle.tenant == local.throttle.tenant && now < one.until;
+            if !self.throttles_of(&local.throttle.provider).any(confirms) {
+                self.throttle(local.throttle, local.until, true);
             }
         }
     }
 
     pub(super) fn pause_locally(&mut self, signal: &v1::ProviderSignal, until: Instant) {
-        let said = v1::Throttle {
+        let requested = v1::Throttle {
             provider: signal.provider.clone(),
             tenant: signal.tenant.clone(),
             rule: signal.rule.clone(),
             reply: signal.reply.clone(),
             ..Default::default()
         };
-        if let Some(all) = self.throttles.get_mut(&said.provider) {
-            all.retain(|one| !one.is_local || one.said.tenant != said.tenant || one.until > until);
+        if let Some(all) = self.throttles.get_mut(&requested.provider) {
+            all.retain(|one| {
+                !one.is_local || one.throttle.tenant != requested.tenant || one.until > until
+            });
         }
-        self.throttle(said, until, true);
+        self.throttle(requested, until, true);
     }
 
-    fn throttle(&mut self, said: v1::Throttle, until: Instant, is_local: bool) {
-        let all = self.throttles.entry(said.provider.clone()).or_default();
+    fn throttle(&mut self, requested: v1::Throttle, until: Instant, is_local: bool) {
+        let all = self
+            .throttles
+            .entry(requested.provider.clone())
+            .or_default();
         all.push(Throttle {
-            said,
+            throttle: requested,
             until,
             is_local,
         });
@@ -190,17 +198,17 @@ impl Rules {
     }
 
     /// Whether a limit holds for a tenant's mail to all providers together, and its rate.
-    pub(crate) fn wide(&self, tenant: &str) -> Option<Option<u32>> {
+    pub(crate) fn global_limit(&self, tenant: &str) -> Option<Option<u32>> {
         let mut limits = self.pool.iter().chain(self.tenant(tenant)).peekable();
         limits.peek()?;
-        Some(limits.filter_map(hourly).min())
+        Some(limits.filter_map(hourly_rate).min())
     }
 
     /// The throttles, for a new allocator.
-    pub(crate) fn remembered(&self, now: Instant) -> Vec<v1::Throttle> {
+    pub(crate) fn current_throttles(&self, now: Instant) -> Vec<v1::Throttle> {
         let left = |one: &Throttle| v1::Throttle {
             paused_ms: millis(one.until.saturating_duration_since(now)),
-            ..one.said.clone()
+            ..one.throttle.clone()
         };
         self.throttles.values().flatten().map(left).collect()
     }
@@ -221,7 +229,11 @@ impl Rules {
         !self.routed_by_sender.is_empty()
     }
 
-    pub(crate) fn terms(self: Arc<Rules>, via: &RouteKey, provider: &Provider) -> Terms {
+    pub(crate) fn effective_limits(
+        self: Arc<Rules>,
+        via: &RouteKey,
+        provider: &Provider,
+    ) -> EffectiveLimits {
         let known = via.provider().and_then(|name| self.pacing.provider(name));
         let mut limits = Vec::new();
         limits.extend(known.and_then(|known| {
@@ -244,19 +256,19 @@ impl Rules {
             per_hour: host.limits.messages_per_hour.unwrap_or(0),
             is_wide: false,
         });
-        limits.extend(smart_hosts.filter(|one| one.connections > 0 || hourly(one).is_some()));
+        limits.extend(smart_hosts.filter(|one| one.connections > 0 || hourly_rate(one).is_some()));
         limits.extend(self.pool.clone());
         limits.sort_by(|one, other| other.key.cmp(&one.key));
         limits.dedup_by(|one, other| one.key == other.key);
         let of_all = || {
             let throttles = self.throttles_of(&provider.key);
-            throttles.filter(|one| one.said.tenant.is_empty())
+            throttles.filter(|one| one.throttle.tenant.is_empty())
         };
-        let learned = of_all().map(|one| one.said.per_hour);
-        let rates = limits.iter().filter_map(hourly).chain(learned);
-        Terms {
+        let learned = of_all().map(|one| one.throttle.per_hour);
+        let rates = limits.iter().filter_map(hourly_rate).chain(learned);
+        EffectiveLimits {
             per_hour: rates.filter(|rate| *rate > 0).min(),
-            throttled: of_all().map(|one| one.until).max(),
+            throttled_until: of_all().map(|one| one.until).max(),
             slow_start: known.is_some_and(|known| known.limits.connections > 0),
             messages_per_connection: known.and_then(|known| known.messages_per_connection),
             limits,
@@ -265,20 +277,20 @@ impl Rules {
     }
 
     /// Whether any mail is paused.
-    pub(crate) fn pauses_any(&self) -> bool {
+    pub(crate) fn has_pauses(&self) -> bool {
         !self.pauses.is_empty() || !self.throttles.is_empty()
     }
 
     /// The pause that keeps this mail in the queue. An empty `destination`, `tenant` or `class` fits only pauses that do not name one.
-    pub(crate) fn closing(
+    pub(crate) fn blocking_pause(
         &self,
         provider: &Provider,
         (destination, tenant, class): (&str, &str, &str),
         now: Instant,
     ) -> Option<v1::Constraint> {
-        match self.by_people(provider.name(), (destination, tenant, class), now) {
-            Some((pause, end)) => Some(by_person(pause, end.map(|end| end - now))),
-            None => self.asked_for(provider, tenant, LONG_PAUSE, now),
+        match self.longest_manual_pause(provider.name(), (destination, tenant, class), now) {
+            Some((pause, end)) => Some(manual_pause_constraint(pause, end.map(|end| end - now))),
+            None => self.provider_pause(provider, tenant, LONG_PAUSE, now),
         }
     }
 
@@ -288,12 +300,12 @@ impl Rules {
         mail: (&str, &str, &str),
         now: Instant,
     ) -> Option<v1::Constraint> {
-        let (pause, end) = self.by_people("", mail, now)?;
-        Some(by_person(pause, end.map(|end| end - now)))
+        let (pause, end) = self.longest_manual_pause("", mail, now)?;
+        Some(manual_pause_constraint(pause, end.map(|end| end - now)))
     }
 
     /// The longest of the pauses that fit.
-    fn by_people(
+    fn longest_manual_pause(
         &self,
         provider: &str,
         (destination, tenant, class): (&str, &str, &str),
@@ -310,38 +322,42 @@ impl Rules {
     }
 
     /// The pause that a provider has asked for, if it is the tenant's own or `longer` than that.
-    pub(crate) fn asked_for(
+    pub(crate) fn provider_pause(
         &self,
         provider: &Provider,
         tenant: &str,
         longer: Duration,
         now: Instant,
     ) -> Option<v1::Constraint> {
-        let holds = |one: &&Throttle| match &*one.said.tenant {
+        let holds = |one: &&Throttle| match &*one.throttle.tenant {
             "" => one.until > now + longer,
             paused => paused == tenant && one.until > now,
         };
         let throttles = self.throttles_of(&provider.key).filter(holds);
-        let Throttle { said, until, .. } = throttles.max_by_key(|one| one.until)?;
-        let whose = match &*said.tenant {
+        let Throttle {
+            throttle: requested,
+            until,
+            ..
+        } = throttles.max_by_key(|one| one.until)?;
+        let tenant_suffix = match &*requested.tenant {
             "" => String::new(),
             tenant => format!(" of tenant {tenant}"),
         };
         Some(v1::Constraint {
             kind: v1::ConstraintKind::ProviderPause.into(),
             text: format!(
-                "{} asked for a pause in the mail{whose}: {}",
+                "{} asked for a pause in the mail{tenant_suffix}: {}",
                 provider.name(),
-                said.reply
+                requested.reply
             ),
-            set_by: format!("reply rule {}", said.rule),
+            set_by: format!("reply rule {}", requested.rule),
             left_ms: millis(*until - now).into(),
             per_hour: 0,
         })
     }
 }
 
-fn by_person(pause: &v1::ManualPause, left: Option<Duration>) -> v1::Constraint {
+fn manual_pause_constraint(pause: &v1::ManualPause, left: Option<Duration>) -> v1::Constraint {
     let part = |word: &str, name: &str| match name {
         "" => String::new(),
         name => format!("{word}{name}"),

@@ -13,9 +13,9 @@ use crate::route::Hop;
 
 /// How long a login that was refused is not tried again; doubles each further time. Large providers lock an account after ten wrong
 /// passwords within minutes.
-const REFUSED_MIN: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_secs(60);
 /// The longest: what was put right at the provider is found within this time.
-const REFUSED_MAX: Duration = Duration::from_secs(600);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Logins that are remembered. Above it all are forgotten, which costs a line in the log and a try each.
 pub(super) const LOGINS_MAX: usize = 10_000;
 
@@ -41,37 +41,37 @@ impl Reason {
 }
 
 /// With what, at which host and port.
-pub(super) type Place = (SmartHostLogin, String, u16);
+pub(super) type LoginKey = (SmartHostLogin, String, u16);
 
 #[derive(Debug)]
-struct Trouble {
+struct LoginFailure {
     /// What was there of its secret. Of another one it says nothing.
     secret: Option<Credential>,
     until: Instant,
-    held: Duration,
+    backoff: Duration,
     reason: Reason,
     result: v1::RecipientResult,
 }
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Troubles(Mutex<HashMap<Place, Trouble>>);
+pub(super) struct LoginFailures(Mutex<HashMap<LoginKey, LoginFailure>>);
 
-impl Troubles {
+impl LoginFailures {
     /// What was said of this secret, where it is not time for the next try.
-    pub(super) fn known(
+    pub(super) fn active_failure(
         &self,
         hop: &Hop,
         secret: Option<&Credential>,
         now: Instant,
     ) -> Option<v1::RecipientResult> {
         let all = lock(&self.0);
-        let trouble = all.get(&place(hop)?)?;
+        let trouble = all.get(&login_key(hop)?)?;
         let holds = now < trouble.until && trouble.secret.as_ref() == secret;
         holds.then(|| trouble.result.clone())
     }
 
-    pub(super) fn begin(
+    pub(super) fn record_failure(
         &self,
         hop: &Hop,
         secret: Option<&Credential>,
@@ -79,12 +79,12 @@ impl Troubles {
         result: &v1::RecipientResult,
         now: Instant,
     ) {
-        let Some(place) = place(hop) else { return };
+        let Some(place) = login_key(hop) else { return };
         metrics::counter!("postroad_smart_host_logins_failed_total", "reason" => reason.label())
             .increment(1);
         let mut all = lock(&self.0);
         let is_same =
-            |before: &&Trouble| before.reason == reason && before.secret.as_ref() == secret;
+            |before: &&LoginFailure| before.reason == reason && before.secret.as_ref() == secret;
         let before = all.get(&place).filter(is_same);
         if before.is_none() {
             let reason = match result.code {
@@ -99,33 +99,33 @@ impl Troubles {
             );
         }
         // Without a secret or a token the host was not asked.
-        let held = match (reason, before) {
+        let backoff = match (reason, before) {
             (Reason::NoSecret | Reason::NoToken, _) => Duration::ZERO,
-            (Reason::Refused, None) => REFUSED_MIN,
-            (Reason::Refused, Some(before)) => (before.held * 2).min(REFUSED_MAX),
+            (Reason::Refused, None) => BACKOFF_MIN,
+            (Reason::Refused, Some(before)) => (before.backoff * 2).min(BACKOFF_MAX),
         };
         if all.len() >= LOGINS_MAX {
             all.clear();
         }
-        let trouble = Trouble {
+        let trouble = LoginFailure {
             secret: secret.cloned(),
-            until: now + held,
-            held,
+            until: now + backoff,
+            backoff,
             reason,
             result: result.clone(),
         };
         all.insert(place, trouble);
     }
 
-    pub(super) fn end(&self, hop: &Hop) {
-        let Some(place) = place(hop) else { return };
+    pub(super) fn record_success(&self, hop: &Hop) {
+        let Some(place) = login_key(hop) else { return };
         if lock(&self.0).remove(&place).is_some() {
             tracing::info!(host = hop.host, credential = %place.0.credential, "a smart host takes the login again");
         }
     }
 
     /// The next try with this credential may be made now.
-    pub(super) fn hurry(&self, credential: &str, now: Instant) {
+    pub(super) fn clear_backoff(&self, credential: &str, now: Instant) {
         let mut all = lock(&self.0);
         let of_it = all
             .iter_mut()
@@ -134,7 +134,7 @@ impl Troubles {
     }
 }
 
-pub(super) fn place(hop: &Hop) -> Option<Place> {
+pub(super) fn login_key(hop: &Hop) -> Option<LoginKey> {
     let login = hop.login.clone()?;
     Some((login, hop.host.clone(), hop.address.port()))
 }
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_login_is_tried_ever_more_seldom_until_its_secret_changes() {
+    fn rejected_login_backs_off_until_secret_changes() {
         let login = SmartHostLogin {
             credential: "shop/ses".into(),
             username: None,
@@ -152,12 +152,13 @@ mod tests {
             by_certificate: false,
             mechanism: None,
         };
-        let mut hop = Hop::found("smtp.test".into(), ([127, 0, 0, 1], 587).into());
-        let (troubles, result) = (Troubles::default(), v1::RecipientResult::default());
+        let mut hop = Hop::with_defaults("smtp.test".into(), ([127, 0, 0, 1], 587).into());
+        let (troubles, result) = (LoginFailures::default(), v1::RecipientResult::default());
         let secret = Credential::default();
-        let fail =
-            |hop: &Hop, reason, now| troubles.begin(hop, Some(&secret), reason, &result, now);
-        let is_known = |hop: &Hop, now| troubles.known(hop, Some(&secret), now).is_some();
+        let fail = |hop: &Hop, reason, now| {
+            troubles.record_failure(hop, Some(&secret), reason, &result, now)
+        };
+        let is_known = |hop: &Hop, now| troubles.active_failure(hop, Some(&secret), now).is_some();
         let mut now = Instant::now();
         fail(&hop, Reason::Refused, now);
         assert!(!is_known(&hop, now), "no login is wanted there");
@@ -174,10 +175,10 @@ mod tests {
             password: "new".into(),
             ..Credential::default()
         };
-        assert_eq!(troubles.known(&hop, Some(&other), now), None);
-        troubles.hurry("shop/other", now);
+        assert_eq!(troubles.active_failure(&hop, Some(&other), now), None);
+        troubles.clear_backoff("shop/other", now);
         assert!(is_known(&hop, now));
-        troubles.hurry("shop/ses", now);
+        troubles.clear_backoff("shop/ses", now);
         assert!(!is_known(&hop, now));
         fail(&hop, Reason::NoToken, now);
         assert!(!is_known(&hop, now), "the host was not asked");

@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use lease::Why;
+use lease::PauseCause;
 use pacing::millis;
 use proto::v1;
 use v1::ConstraintKind as Kind;
 
-use super::{NextHopQueue, State, Waiting};
-use crate::attempt::Work;
+use super::{NextHopQueue, NextHopState, WaitingItem};
+use crate::attempt::DeliveryItem;
 use crate::limits::{Flow, Provider, Seat};
 use crate::mutex::lock;
 
@@ -18,9 +18,9 @@ use crate::mutex::lock;
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(crate) struct Active(Mutex<Vec<Weak<NextHopQueue>>>);
+pub(crate) struct ActiveNextHops(Mutex<Vec<Weak<NextHopQueue>>>);
 
-impl Active {
+impl ActiveNextHops {
     pub(super) fn add(&self, next_hop: Weak<NextHopQueue>) {
         lock(&self.0).push(next_hop);
     }
@@ -49,7 +49,7 @@ impl Active {
 /// An item that is to wait in the queue.
 #[derive(Debug)]
 pub(crate) struct Surplus {
-    pub(crate) work: Work,
+    pub(crate) work: DeliveryItem,
     pub(crate) flow: Arc<Flow>,
     /// Whose flow that is.
     pub(crate) provider: Arc<Provider>,
@@ -59,7 +59,7 @@ pub(crate) struct Surplus {
 
 impl NextHopQueue {
     /// Something has changed that the allocator may have to know.
-    pub(super) fn tell(&self, state: &mut State) {
+    pub(super) fn mark_changed(&self, state: &mut NextHopState) {
         let is_reported = state.site != 0 || state.is_reported();
         if (is_reported || !state.queue.is_empty())
             && !std::mem::replace(&mut state.is_active, true)
@@ -67,19 +67,19 @@ impl NextHopQueue {
             self.active.add(self.own.clone());
         }
         if is_reported {
-            self.limits.news.notify_one();
+            self.limits.report_needed.notify_one();
         }
     }
 
     /// The pause that keeps an item in the queue.
-    pub(super) fn closing(
+    pub(super) fn blocking_pause(
         &self,
-        state: &State,
-        work: &Work,
+        state: &NextHopState,
+        work: &DeliveryItem,
         now: Instant,
     ) -> Option<v1::Constraint> {
-        let rules = Some(&state.terms.rules).filter(|rules| rules.pauses_any())?;
-        rules.closing(
+        let rules = Some(&state.terms.rules).filter(|rules| rules.has_pauses())?;
+        rules.blocking_pause(
             &self.provider,
             (work.destination(), work.tenant(), work.class()),
             now,
@@ -109,13 +109,13 @@ impl NextHopQueue {
         };
         let mut causes = HashMap::new();
         let surplus = queue.extract(
-            |Waiting {
+            |WaitingItem {
                  work, seat, wide, ..
              }| {
-                let pause = self.closing(&state, work, now);
+                let pause = self.blocking_pause(&state, work, now);
                 let (seat, provider) = match wide {
                     _ if pause.is_some() || is_surplus(seat) => (seat, &self.provider),
-                    Some(wide) if is_surplus(wide) => (wide, self.limits.everybody()),
+                    Some(wide) if is_surplus(wide) => (wide, self.limits.all_providers()),
                     _ => return false,
                 };
                 causes.insert(work.item, (seat.flow.clone(), provider.clone(), pause));
@@ -123,7 +123,7 @@ impl NextHopQueue {
             },
         );
         state.queue = queue;
-        let surplus = surplus.into_iter().filter_map(|Waiting { work, .. }| {
+        let surplus = surplus.into_iter().filter_map(|WaitingItem { work, .. }| {
             let (flow, provider, pause) = causes.remove(&work.item)?;
             Some(Surplus {
                 work,
@@ -150,11 +150,11 @@ impl NextHopQueue {
 
     /// Whether mail for the destination has come lately.
     pub(crate) fn has_seen(&self, destination: &str) -> bool {
-        self.state().seen.contains_key(destination)
+        self.state().destination_stats.contains_key(destination)
     }
 
     /// Mail has waited for a while, and all connections are still being made.
-    pub(crate) fn unanswered(&self, now: Instant) -> Option<v1::Constraint> {
+    pub(crate) fn dialing_constraint(&self, now: Instant) -> Option<v1::Constraint> {
         let state = self.state();
         let is_dialing = state.dialing > 0 && state.dialing >= state.connections;
         let has_waited = state.queue.iter().any(|one| now >= one.since + SLOW_AFTER);
@@ -166,7 +166,7 @@ impl NextHopQueue {
     }
 
     /// What holds its mail back, beside the pauses of [`crate::limits::Rules`].
-    pub(crate) fn binding(&self, now: Instant) -> Option<v1::Constraint> {
+    pub(crate) fn limiting_constraint(&self, now: Instant) -> Option<v1::Constraint> {
         let state = self.state();
         let constraint = |kind: Kind, text: &str, set_by: &str| v1::Constraint {
             kind: kind.into(),
@@ -175,15 +175,15 @@ impl NextHopQueue {
             ..Default::default()
         };
         if let Some(pause) = state.pause_left(now) {
-            let (kind, set_by) = match pause.why {
-                Why::Asked => (Kind::ProviderPause, "the next hop's reply or its quota"),
+            let (kind, set_by) = match pause.cause {
+                PauseCause::Asked => (Kind::ProviderPause, "the next hop's reply or its quota"),
                 _ => (
                     Kind::HostsDown,
                     "failed attempts; `postroad queue retry` ends the pause",
                 ),
             };
             return Some(v1::Constraint {
-                left_ms: millis(pause.time).into(),
+                left_ms: millis(pause.duration).into(),
                 ..constraint(kind, &pause.text, set_by)
             });
         }
@@ -196,7 +196,7 @@ impl NextHopQueue {
         }
         let most = state.connections_max(now);
         let is_full = state.connections >= most && state.idle == 0;
-        state.share.binding().cloned().or_else(|| {
+        state.share.binding_constraint().cloned().or_else(|| {
             let text = format!("this node's {most} connection(s) to these hosts are all in use; it opens more with success");
             let field = "spec.limits.connectionsPerSite of the DeliveryPool";
             is_full.then(|| constraint(Kind::Connections, &text, field))

@@ -7,7 +7,7 @@ use super::NextHopQueue;
 use crate::limits::Flow;
 
 /// Items of a destination that are worth a word about its window: below, the default does.
-const ITEMS_NOTABLE: u32 = 16;
+const WINDOW_UPDATE_MIN_ITEMS: u32 = 16;
 /// Items in hand for each connection: one in the transaction, the rest cover the way to the queue and back.
 const ITEMS_PER_CONNECTION: u32 = 8;
 /// Destinations of one next hop that are counted: a smart host has all of them. Those beyond keep the default window.
@@ -17,7 +17,7 @@ const WINDOW_ITEMS_MAX: u32 = 256;
 
 /// One destination of a next hop.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct DestinationStats {
     /// Items that came.
     items: u32,
     /// The window announced for it.
@@ -27,7 +27,12 @@ pub(super) struct Seen {
 
 impl NextHopQueue {
     /// How many unsettled items of a destination to ask of each of `shards`, when that is news.
-    pub(crate) fn news(&self, destination: &str, shards: u32, now: Instant) -> Option<u32> {
+    pub(crate) fn window_update(
+        &self,
+        destination: &str,
+        shards: u32,
+        now: Instant,
+    ) -> Option<u32> {
         let mut state = self.state();
         let connections = state.window.connections();
         let wanted = (connections * ITEMS_PER_CONNECTION)
@@ -39,20 +44,23 @@ impl NextHopQueue {
             false => lease::WINDOW_DEFAULT,
         });
         // Under a rate, all shards together fill the room of a flow.
-        let room =
-            |per_hour| Flow::room_by_rate(per_hour, self.limits.nodes()) as u32 / shards.max(1);
+        let room = |per_hour| {
+            Flow::capacity_for_rate(per_hour, self.limits.nodes()) as u32 / shards.max(1)
+        };
         // A window holds for all tenants, and their mail may go other ways.
         let is_shared = state.terms.rules.routes_by_sender() && !self.via.is_by_mx();
         let wanted = (state.terms.per_hour.filter(|_| !is_shared))
             .map_or(wanted, |rate| wanted.min(1 << room(rate).max(1).ilog2()));
-        let Some(seen) = state.seen.get_mut(destination) else {
-            if state.seen.len() < DESTINATIONS_SEEN_MAX {
-                let seen = Seen {
+        let Some(seen) = state.destination_stats.get_mut(destination) else {
+            if state.destination_stats.len() < DESTINATIONS_SEEN_MAX {
+                let seen = DestinationStats {
                     items: 1,
                     announced: lease::WINDOW_DEFAULT,
                     used: now,
                 };
-                state.seen.insert(destination.to_string(), seen);
+                state
+                    .destination_stats
+                    .insert(destination.to_string(), seen);
             }
             return None;
         };
@@ -61,15 +69,17 @@ impl NextHopQueue {
         // Trouble with one tenant's own smart host must not shrink the window of the others.
         let is_of_tenant = self.via.smart_hosts().iter().any(|one| one.owner.is_some());
         let differs = wanted > seen.announced || wanted < seen.announced && !is_of_tenant;
-        let news = differs && seen.items >= ITEMS_NOTABLE;
-        news.then(|| seen.announced = wanted).map(|()| wanted)
+        let changed = differs && seen.items >= WINDOW_UPDATE_MIN_ITEMS;
+        changed.then(|| seen.announced = wanted).map(|()| wanted)
     }
 
     /// Forgets the destinations of which nothing came since `since`. Gives those whose window is not the default: the
     /// queue need not remember them either.
     pub(crate) fn forget_unused(&self, since: Instant) -> Vec<String> {
         let mut state = self.state();
-        let old = state.seen.extract_if(|_, seen| seen.used < since);
+        let old = state
+            .destination_stats
+            .extract_if(|_, seen| seen.used < since);
         old.filter(|(_, seen)| seen.announced != lease::WINDOW_DEFAULT)
             .map(|(destination, _)| destination)
             .collect()
@@ -78,6 +88,10 @@ impl NextHopQueue {
     /// The destinations of which mail came.
     pub(crate) fn destinations(&self) -> Vec<Arc<str>> {
         let state = self.state();
-        state.seen.keys().map(|one| one.as_str().into()).collect()
+        state
+            .destination_stats
+            .keys()
+            .map(|one| one.as_str().into())
+            .collect()
     }
 }

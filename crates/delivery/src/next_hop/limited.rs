@@ -6,15 +6,15 @@ use std::time::Instant;
 use lease::ItemId;
 use proto::v1::ConstraintKind;
 
-use super::{NextHopQueue, State};
-use crate::attempt::Work;
+use super::{NextHopQueue, NextHopState};
+use crate::attempt::DeliveryItem;
 
-impl State {
+impl NextHopState {
     /// Describes the limit that holds back a tenant's mail.
     fn limit_text(&self, tenant: &str) -> Option<String> {
         let own = self.terms.rules.tenant(tenant);
         // The allocator names one limit for the next hop, which may be another tenant's.
-        let binding = self.share.binding().filter(|binding| {
+        let binding = self.share.binding_constraint().filter(|binding| {
             !binding.set_by.starts_with("spec.pacing.tenants")
                 || own.is_some_and(|own| own.field == binding.set_by)
         });
@@ -22,12 +22,12 @@ impl State {
             return Some(binding.text.clone());
         }
         let declared = self.terms.limits.iter().chain(own);
-        let rates = declared.filter_map(|limit| Some((pacing::hourly(limit)?, &limit.key)));
+        let rates = declared.filter_map(|limit| Some((pacing::hourly_rate(limit)?, &limit.key)));
         let lowest = rates.min().map(|(per_hour, key)| {
-            let (name, rate) = (pacing::provider_name(key), pacing::rate_text(per_hour));
+            let (name, rate) = (pacing::provider_name(key), pacing::format_rate(per_hour));
             format!("{name} is limited to {rate}")
         });
-        let throttled = self.terms.throttled;
+        let throttled = self.terms.throttled_until;
         let throttled = throttled.map(|_| "the provider is throttling this relay".to_owned());
         let binding = binding.map(|binding| binding.text.clone());
         throttled.or(lowest).or(binding)
@@ -43,7 +43,7 @@ impl NextHopQueue {
     /// Adds the items that wait for a limit, under the description of that limit.
     pub(crate) fn add_limited(&self, all: &mut BTreeMap<String, BTreeSet<ItemId>>, now: Instant) {
         let state = self.state();
-        let is_limited = state.share.binding().is_some() || !state.is_open(now);
+        let is_limited = state.share.binding_constraint().is_some() || !state.is_open(now);
         if !is_limited {
             return;
         }
@@ -59,7 +59,7 @@ impl NextHopQueue {
     }
 
     /// Removes those of `items` that wait here for a connection.
-    pub(crate) fn take_items(&self, items: &BTreeSet<ItemId>) -> Vec<Work> {
+    pub(crate) fn take_items(&self, items: &BTreeSet<ItemId>) -> Vec<DeliveryItem> {
         let mut state = self.state();
         let taken = state.queue.extract(|one| items.contains(&one.work.item));
         taken.into_iter().map(|waiting| waiting.work).collect()

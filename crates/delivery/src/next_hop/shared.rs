@@ -9,72 +9,77 @@ use pacing::Rank;
 use proto::v1;
 use tokio_util::sync::CancellationToken;
 
-use super::{NextHopQueue, State};
-use crate::attempt::Work;
+use super::{NextHopQueue, NextHopState};
+use crate::attempt::DeliveryItem;
 use crate::clock::now;
 
 /// How often a transaction that waits for its permit looks whether it may still wait.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// See [`Pass::overdue`].
-const SEEN_AFTER: Duration = Duration::from_secs(1);
+/// See [`SendPermit::overdue`].
+const ASSUME_SEEN_AFTER: Duration = Duration::from_secs(1);
 
 /// The last number of a site in reports. None is used twice.
-static LAST_SITE: AtomicU64 = AtomicU64::new(0);
+static LAST_SITE_ID: AtomicU64 = AtomicU64::new(0);
 
 /// Leave to begin one transaction. The allocator hears what became of it when it is dropped.
-pub(crate) struct Pass {
+pub(crate) struct SendPermit {
     /// `None` where messages are not counted.
     permit: Option<(Arc<NextHopQueue>, pacing::Permit)>,
     is_sent: bool,
     is_answered: bool,
 }
 
-impl Pass {
-    pub(crate) fn sent(&mut self) {
+impl SendPermit {
+    pub(crate) fn mark_sent(&mut self) {
         self.is_sent = true;
     }
 
     /// Ready when the host has been silent for so long that it must have seen the message. One that stalls must not use up a pool's rate.
     pub(crate) async fn overdue(&self) {
         match self.permit.is_some() && !self.is_answered {
-            true => Box::pin(tokio::time::sleep(SEEN_AFTER)).await,
+            true => Box::pin(tokio::time::sleep(ASSUME_SEEN_AFTER)).await,
             false => std::future::pending().await,
         }
     }
 
     /// The host has seen the message.
-    pub(crate) fn answered(&mut self) {
+    pub(crate) fn mark_answered(&mut self) {
         if let Some((next_hop, permit)) = self.permit.as_ref().filter(|_| !self.is_answered) {
-            next_hop.state().share.used(permit, now());
-            next_hop.limits.news.notify_one();
+            next_hop.state().share.mark_used(permit, now());
+            next_hop.limits.report_needed.notify_one();
             self.is_answered = true;
         }
     }
 }
 
-impl Drop for Pass {
+impl Drop for SendPermit {
     fn drop(&mut self) {
         if self.is_sent {
-            self.answered();
+            self.mark_answered();
         }
         if let Some((next_hop, permit)) = self.permit.take() {
             match self.is_sent {
-                true => next_hop.state().share.ended(permit, now()),
-                false => next_hop.state().share.unused(permit, now()),
+                true => next_hop.state().share.mark_ended(permit, now()),
+                false => next_hop.state().share.return_unused(permit, now()),
             }
-            next_hop.limits.news.notify_one();
+            next_hop.limits.report_needed.notify_one();
         }
     }
 }
 
 /// A tenant's permits beyond those for the connections that are `asking`.
-fn spare(share: &pacing::Share, asking: &[(String, Rank)], tenant: &str, now: Instant) -> usize {
+fn spare_permits(
+    share: &pacing::Share,
+    asking: &[(String, Rank)],
+    tenant: &str,
+    now: Instant,
+) -> usize {
     let asked = asking.iter().filter(|(one, _)| one == tenant).count();
     (share.permits(tenant, now) as usize).saturating_sub(asked)
 }
 
-impl State {
+impl NextHopState {
     /// Its connections need slots: it has limits, or all its mail is of tenants that have.
     pub(super) fn needs_slots(&self) -> bool {
         let rules = &self.terms.rules;
@@ -93,14 +98,14 @@ impl State {
         let is_in_use = self.open > 0 || !self.queue.is_empty();
         self.terms.is_limited() && is_in_use
             || !self.share.is_settled()
-            || !self.asking.is_empty()
+            || !self.permit_waiters.is_empty()
             || rules.limits_tenants() && has_limited()
     }
 
     /// It has more connections than its share allows.
-    pub(super) fn is_crowded(&self, now: Instant) -> bool {
+    pub(super) fn exceeds_share(&self, now: Instant) -> bool {
         self.share.is_answered()
-            && self.connections > self.share.may_keep(now)
+            && self.connections > self.share.keep_limit(now)
             && self.needs_slots()
     }
 
@@ -113,7 +118,12 @@ impl State {
     pub(super) fn ready(&self, now: Instant) -> usize {
         let ready = |(tenant, waiting, _): (&str, usize, Rank)| match self.terms.is_metered(tenant)
         {
-            true => waiting.min(spare(&self.share, &self.asking, tenant, now)),
+            true => waiting.min(spare_permits(
+                &self.share,
+                &self.permit_waiters,
+                tenant,
+                now,
+            )),
             false => waiting,
         };
         match self.is_open(now) {
@@ -133,7 +143,7 @@ impl State {
         };
         let mut flows: Vec<v1::FlowDemand> = Vec::new();
         let asking = self
-            .asking
+            .permit_waiters
             .iter()
             .map(|(tenant, rank)| (&**tenant, 1, *rank));
         for (tenant, waiting, rank) in asking.chain(self.queue.tenants()) {
@@ -157,7 +167,7 @@ impl State {
             limits: terms.limits.clone(),
             open: self.open,
             wanted: wanted.min(self.connections_max(now)),
-            idle: self.idle + self.asking.len() as u32 + self.share.begun(),
+            idle: self.idle + self.permit_waiters.len() as u32 + self.share.in_flight(),
             standing: self.connections.saturating_sub(self.dialing),
             accepted: std::mem::take(&mut self.accepted),
             flows,
@@ -166,8 +176,8 @@ impl State {
 }
 
 impl NextHopQueue {
-    fn pass(self: &Arc<Self>, permit: Option<pacing::Permit>) -> Pass {
-        Pass {
+    fn send_permit(self: &Arc<Self>, permit: Option<pacing::Permit>) -> SendPermit {
+        SendPermit {
             permit: permit.map(|permit| (self.clone(), permit)),
             is_sent: false,
             is_answered: false,
@@ -176,38 +186,44 @@ impl NextHopQueue {
 
     /// The next item that may begin. A connection that `is_owed` a message gets one although its slot is wanted elsewhere: else slots
     /// could go round faster than connections are made.
-    pub(crate) fn next(self: &Arc<Self>, is_owed: bool, now: Instant) -> Option<(Work, Pass)> {
+    pub(crate) fn next(
+        self: &Arc<Self>,
+        is_owed: bool,
+        now: Instant,
+    ) -> Option<(DeliveryItem, SendPermit)> {
         let mut guard = self.state();
         let state = &mut *guard;
-        if !state.is_open(now) || !is_owed && state.is_crowded(now) {
+        if !state.is_open(now) || !is_owed && state.exceeds_share(now) {
             return None;
         }
-        let (terms, share, asking) = (&state.terms, &state.share, &state.asking);
-        let may = |tenant: &str| !terms.is_metered(tenant) || spare(share, asking, tenant, now) > 0;
+        let (terms, share, asking) = (&state.terms, &state.share, &state.permit_waiters);
+        let may = |tenant: &str| {
+            !terms.is_metered(tenant) || spare_permits(share, asking, tenant, now) > 0
+        };
         let work = state.queue.pop(may)?.work;
         let permit = match state.terms.is_metered(work.tenant()) {
             true => state.share.take(work.tenant(), now),
             false => None,
         };
         if permit.is_none() {
-            self.tell(state);
+            self.mark_changed(state);
         }
         drop(guard);
-        Some((work, self.pass(permit)))
+        Some((work, self.send_permit(permit)))
     }
 
-    /// Waits for leave to begin a further transaction for an item that a connection has already. `None`: there was none within `patience`.
-    pub(crate) async fn pass_for(
+    /// Waits for leave to begin a further transaction for an item that a connection has already. `None`: there was none within `max_wait`.
+    pub(crate) async fn acquire_send_permit(
         self: &Arc<Self>,
-        work: &Work,
-        patience: Duration,
+        work: &DeliveryItem,
+        max_wait: Duration,
         leaving: &CancellationToken,
-    ) -> Option<Pass> {
-        let (until, tenant) = (now() + patience, work.tenant());
+    ) -> Option<SendPermit> {
+        let (until, tenant) = (now() + max_wait, work.tenant());
         let asks = (tenant.to_owned(), super::rank(work));
         let mut is_asking = false;
         loop {
-            let answered = self.answered.notified();
+            let answered = self.allocator_responded.notified();
             {
                 let (mut state, now) = (self.state(), now());
                 let permit = match (state.is_open(now), state.terms.is_metered(tenant)) {
@@ -217,19 +233,19 @@ impl NextHopQueue {
                 };
                 let is_over = permit.is_some() || now >= until || leaving.is_cancelled();
                 if is_over && is_asking {
-                    let place = state.asking.iter().position(|one| *one == asks);
-                    place.map(|place| state.asking.swap_remove(place));
+                    let place = state.permit_waiters.iter().position(|one| *one == asks);
+                    place.map(|place| state.permit_waiters.swap_remove(place));
                 } else if !is_over && !is_asking {
-                    state.asking.push(asks.clone());
-                    self.tell(&mut state);
+                    state.permit_waiters.push(asks.clone());
+                    self.mark_changed(&mut state);
                     is_asking = true;
                 }
                 drop(state);
                 if is_over {
-                    return permit.map(|permit| self.pass(permit));
+                    return permit.map(|permit| self.send_permit(permit));
                 }
             }
-            let _ = tokio::time::timeout(LOOK_EVERY, answered).await;
+            let _ = tokio::time::timeout(PERMIT_POLL_INTERVAL, answered).await;
         }
     }
 
@@ -239,8 +255,8 @@ impl NextHopQueue {
     }
 
     /// It has more connections than its share allows.
-    pub(crate) fn is_crowded(&self, now: Instant) -> bool {
-        self.state().is_crowded(now)
+    pub(crate) fn exceeds_share(&self, now: Instant) -> bool {
+        self.state().exceeds_share(now)
     }
 
     /// A connection's task may open a socket in the slot that it has. One that `is_searching` for a host that answers goes on although
@@ -249,7 +265,7 @@ impl NextHopQueue {
         let state = self.state();
         let has_slot = || match is_searching {
             true => state.share.is_valid(now),
-            false => state.connections <= state.share.may_open(now),
+            false => state.connections <= state.share.open_limit(now),
         };
         !state.terms.is_paused(now) && (!state.needs_slots() || has_slot())
     }
@@ -266,12 +282,12 @@ impl NextHopQueue {
         let mut state = self.state();
         if !state.is_reported() {
             if std::mem::take(&mut state.site) != 0 {
-                state.share.give_up();
+                state.share.release();
             }
             return None;
         }
         if state.site == 0 {
-            (state.site, state.accepted) = (LAST_SITE.fetch_add(1, Ordering::Relaxed) + 1, 0);
+            (state.site, state.accepted) = (LAST_SITE_ID.fetch_add(1, Ordering::Relaxed) + 1, 0);
         }
         Some(state.demand(&self.provider.key, now))
     }
@@ -280,9 +296,9 @@ impl NextHopQueue {
     pub(crate) fn apply(&self, share: v1::SiteShare, sent: Instant, now: Instant) {
         let mut state = self.state();
         if state.site == share.site && state.share.apply(share, sent, now) {
-            self.limits.news.notify_one();
+            self.limits.report_needed.notify_one();
         }
-        self.answered.notify_waiters();
+        self.allocator_responded.notify_waiters();
     }
 
     /// The stream to the allocator has ended.
@@ -291,16 +307,16 @@ impl NextHopQueue {
     }
 
     /// Wakes the idle connections that have something to do. Gives how many further ones are claimed.
-    pub(crate) fn kick(&self, now: Instant) -> usize {
+    pub(crate) fn wake_connections(&self, now: Instant) -> usize {
         let mut state = self.state();
-        let woken = match state.is_crowded(now) {
+        let woken = match state.exceeds_share(now) {
             true => state.idle as usize,
             false => state.ready(now).min(state.idle as usize),
         };
         (0..woken).for_each(|_| self.wake.notify_one());
         let claimed = (0..).take_while(|_| state.claim(now)).count();
         if claimed > 0 {
-            self.tell(&mut state);
+            self.mark_changed(&mut state);
         }
         claimed
     }

@@ -5,56 +5,60 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 /// Tenants that meet the refusal, with no mail in between that the next hop judged: the mistake is not one tenant's.
-const SEVERAL: usize = 3;
+const REJECTED_TENANTS_THRESHOLD: usize = 3;
 /// Items refused in a row before the next hop is left alone for all who have mail for it: one recipient's address is no pattern.
-const IN_A_ROW: u32 = 5;
+const CONSECUTIVE_REJECTIONS_THRESHOLD: u32 = 5;
 /// A tenant whose mail came so lately may have more.
-const HAS_MAIL_FOR: Duration = Duration::from_secs(3600);
+const TENANT_ACTIVE_WINDOW: Duration = Duration::from_secs(3600);
 
 /// The tenants of one next hop.
 #[derive(Debug, Default)]
-pub(super) struct Tenants {
+pub(super) struct TenantRejections {
     /// The last ones whose mail came, and when; the latest at the end. No more than decide.
-    came: Vec<(String, Instant)>,
+    recent_mail: Vec<(String, Instant)>,
     refused: HashSet<String>,
-    in_a_row: u32,
+    consecutive_rejections: u32,
 }
 
-impl Tenants {
+impl TenantRejections {
     /// Mail of it came.
     pub(super) fn came(&mut self, tenant: &str, now: Instant) {
-        let known = self.came.iter().position(|(known, _)| known == tenant);
+        let known = self
+            .recent_mail
+            .iter()
+            .position(|(known, _)| known == tenant);
         if let Some(place) = known {
-            self.came[place].1 = now;
-            self.came[place..].rotate_left(1);
+            self.recent_mail[place].1 = now;
+            self.recent_mail[place..].rotate_left(1);
             return;
         }
-        if self.came.len() == SEVERAL {
-            self.came.remove(0);
+        if self.recent_mail.len() == REJECTED_TENANTS_THRESHOLD {
+            self.recent_mail.remove(0);
         }
-        self.came.push((tenant.to_owned(), now));
+        self.recent_mail.push((tenant.to_owned(), now));
     }
 
     /// The next hop said something of mail itself: what was refused before is no pattern.
-    pub(super) fn judged(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.refused.clear();
-        self.in_a_row = 0;
+        self.consecutive_rejections = 0;
     }
 
     /// Its mail was refused. `true`: the next hop is to be left alone.
     pub(super) fn refused(&mut self, tenant: &str, now: Instant) -> bool {
-        self.in_a_row = self.in_a_row.saturating_add(1);
+        self.consecutive_rejections = self.consecutive_rejections.saturating_add(1);
         if !self.refused.contains(tenant) {
             self.refused.insert(tenant.to_owned());
         }
         let is_spared = |(known, at): &(String, Instant)| {
-            !self.refused.contains(known) && now < *at + HAS_MAIL_FOR
+            !self.refused.contains(known) && now < *at + TENANT_ACTIVE_WINDOW
         };
-        let harms_nobody = self.in_a_row >= IN_A_ROW && !self.came.iter().any(is_spared);
-        let alone = harms_nobody || self.refused.len() >= SEVERAL;
+        let harms_nobody = self.consecutive_rejections >= CONSECUTIVE_REJECTIONS_THRESHOLD
+            && !self.recent_mail.iter().any(is_spared);
+        let alone = harms_nobody || self.refused.len() >= REJECTED_TENANTS_THRESHOLD;
         if alone {
             // Other mail may do better, as that for domains for which a smart host does relay: after the pause it has its turn.
-            self.judged();
+            self.reset();
         }
         alone
     }
@@ -65,8 +69,8 @@ mod tests {
     use super::*;
 
     /// How many items of these tenants, in turns, are refused until the next hop is left alone; `None`: more than a hundred.
-    fn refused_until_alone(
-        next_hop: &mut Tenants,
+    fn rejections_until_backoff(
+        next_hop: &mut TenantRejections,
         tenants: &[&str],
         now: Instant,
     ) -> Option<usize> {
@@ -79,29 +83,41 @@ mod tests {
     }
 
     #[test]
-    fn a_site_is_left_alone_when_that_harms_nobody_or_three_tenants_are_refused() {
+    fn backs_off_when_all_or_three_tenants_are_rejected() {
         let now = Instant::now();
         for (tenants, items) in [
             (&["one"][..], 5),
             (&["one", "two"], 5),
             (&["one", "two", "three"], 3),
         ] {
-            let mut next_hop = Tenants::default();
+            let mut next_hop = TenantRejections::default();
             assert_eq!(
-                refused_until_alone(&mut next_hop, tenants, now),
+                rejections_until_backoff(&mut next_hop, tenants, now),
                 Some(items)
             );
         }
-        let mut next_hop = Tenants::default();
-        assert_eq!(refused_until_alone(&mut next_hop, &["one"], now), Some(5));
+        let mut next_hop = TenantRejections::default();
+        assert_eq!(
+            rejections_until_backoff(&mut next_hop, &["one"], now),
+            Some(5)
+        );
         // After the pause as many are tried: one of them may be welcome.
-        assert_eq!(refused_until_alone(&mut next_hop, &["one"], now), Some(5));
+        assert_eq!(
+            rejections_until_backoff(&mut next_hop, &["one"], now),
+            Some(5)
+        );
         // Another tenant has mail for it, and what is refused of the first one is no reason to keep that waiting.
         next_hop.came("two", now);
-        assert_eq!(refused_until_alone(&mut next_hop, &["one"], now), None);
-        let later = now + HAS_MAIL_FOR;
-        assert_eq!(refused_until_alone(&mut next_hop, &["one"], later), Some(1));
-        next_hop.judged();
-        assert_eq!(refused_until_alone(&mut next_hop, &["one"], later), Some(5));
+        assert_eq!(rejections_until_backoff(&mut next_hop, &["one"], now), None);
+        let later = now + TENANT_ACTIVE_WINDOW;
+        assert_eq!(
+            rejections_until_backoff(&mut next_hop, &["one"], later),
+            Some(1)
+        );
+        next_hop.reset();
+        assert_eq!(
+            rejections_until_backoff(&mut next_hop, &["one"], later),
+            Some(5)
+        );
     }
 }

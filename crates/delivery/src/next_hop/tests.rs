@@ -6,20 +6,20 @@ use proto::v1;
 
 use super::*;
 
-fn work(number: u32) -> Work {
-    Work {
+fn work(number: u32) -> DeliveryItem {
+    DeliveryItem {
         item: lease::ItemId {
             message: mail::Ulid::from_bytes([1; 16]),
             number,
         },
         shard: 0,
         handout: Box::default(),
-        decided: Vec::new(),
-        decided_of: Vec::new(),
+        final_results: Vec::new(),
+        final_recipients: Vec::new(),
         merged: Vec::new(),
         redirect: None,
         unlisted: Default::default(),
-        lost: 0,
+        lost_connections: 0,
         null_sender_refused_by: None,
         signature: Arc::default(),
     }
@@ -27,7 +27,7 @@ fn work(number: u32) -> Work {
 
 /// Each saw the others, and took them for connections that serve.
 #[test]
-fn a_host_that_no_connection_reaches_is_dead_after_the_first_ones() {
+fn unreachable_host_backs_off_after_first_failures() {
     let now = Instant::now();
     let next_hop = NextHopQueue::new(
         // Declared hosts get all their connections from the start.
@@ -41,22 +41,22 @@ fn a_host_that_no_connection_reaches_is_dead_after_the_first_ones() {
         let enqueued = next_hop.enqueue(work(number), now);
         assert!(matches!(enqueued, Enqueued::Connect));
     }
-    let fail = |_| match next_hop.has_others(false, now) {
+    let fail = |_| match next_hop.record_connect_failure(false, now) {
         true => None,
-        false => next_hop.failed(Why::Unreached, "gone", now, 0),
+        false => next_hop.record_failure(PauseCause::Unreachable, "gone", now, 0),
     };
     let pauses: Vec<_> = (0..20).map(fail).collect();
     let dead = pauses.iter().position(Option::is_some);
     assert_eq!(dead, Some(4), "{pauses:?}");
     assert_eq!(pauses.iter().flatten().count(), 1, "{pauses:?}");
     // One that stands serves the items of the others, and so may one that was reached.
-    assert!(next_hop.has_others(true, now));
-    next_hop.standing(true, now);
-    assert!(next_hop.has_others(false, now));
+    assert!(next_hop.record_connect_failure(true, now));
+    next_hop.set_established(true, now);
+    assert!(next_hop.record_connect_failure(false, now));
 }
 
 #[test]
-fn one_connection_finds_out_whether_a_login_is_taken() {
+fn single_connection_tests_the_login() {
     let now = Instant::now();
     let host = resource::SmartHost {
         target: resource::Target {
@@ -101,23 +101,23 @@ fn one_connection_finds_out_whether_a_login_is_taken() {
         ..Default::default()
     };
     next_hop.apply(share, now, now);
-    assert_eq!(next_hop.kick(now), 1);
+    assert_eq!(next_hop.wake_connections(now), 1);
     // As many as are declared, the first one among them.
-    assert_eq!(next_hop.standing(true, now), 2);
+    assert_eq!(next_hop.set_established(true, now), 2);
     assert!(!connects(10));
-    next_hop.hold(&work(11));
-    assert_eq!(next_hop.take_held(5).len(), 1);
-    next_hop.begin_anew();
-    next_hop.ended(false, now);
+    next_hop.track_unattempted(&work(11));
+    assert_eq!(next_hop.take_unattempted(5).len(), 1);
+    next_hop.reset_backoff();
+    next_hop.connection_ended(false, now);
     assert!(!next_hop.claim(now), "others stand, and may be out of date");
 }
 
 #[test]
-fn a_person_ends_a_pause_after_failures_and_none_that_the_host_asked_for() {
+fn manual_retry_ends_backoff_unless_host_requested_it() {
     for (why, stays) in [
-        (Why::Unreached, false),
-        (Why::Refused, false),
-        (Why::Asked, true),
+        (PauseCause::Unreachable, false),
+        (PauseCause::Refused, false),
+        (PauseCause::Asked, true),
     ] {
         let now = Instant::now();
         let next_hop = NextHopQueue::new(
@@ -127,7 +127,7 @@ fn a_person_ends_a_pause_after_failures_and_none_that_the_host_asked_for() {
             Arc::default(),
             now,
         );
-        let mut failures = (0..20).map(|_| next_hop.failed(why, "gone", now, 0));
+        let mut failures = (0..20).map(|_| next_hop.record_failure(why, "gone", now, 0));
         let pause = failures
             .find_map(|pause| pause)
             .expect("it is dead by then");
@@ -136,6 +136,6 @@ fn a_person_ends_a_pause_after_failures_and_none_that_the_host_asked_for() {
             stays.then_some(pause.clone()),
             "{why:?}"
         );
-        assert_eq!(next_hop.try_now(now + pause.time), None);
+        assert_eq!(next_hop.try_now(now + pause.duration), None);
     }
 }

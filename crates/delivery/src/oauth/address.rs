@@ -10,7 +10,7 @@ use resource::{AddressScope, address_scope};
 ///
 /// # Errors
 /// Why not, for people.
-pub(super) fn judge(addresses: &[IpAddr], private: bool) -> Result<(), &'static str> {
+pub(super) fn check_addresses(addresses: &[IpAddr], private: bool) -> Result<(), &'static str> {
     let worst = addresses.iter().copied().map(address_scope).max();
     match worst {
         None => Err("its host has no address"),
@@ -31,11 +31,11 @@ mod tests {
 
     fn allowed(addresses: &[&str], private: bool) -> bool {
         let parsed: Vec<IpAddr> = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
-        judge(&parsed, private).is_ok()
+        check_addresses(&parsed, private).is_ok()
     }
 
     #[test]
-    fn a_token_is_asked_for_in_public_and_privately_only_where_that_is_declared() {
+    fn private_token_endpoints_require_opt_in() {
         // Whether it is allowed, and whether it is where private ones are.
         let table = [
             ("203.0.114.1", true, true),
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_that_is_not_allowed_is_enough() {
+    fn one_forbidden_address_rejects_the_host() {
         assert!(allowed(&["203.0.114.1", "203.0.114.2"], false));
         assert!(!allowed(&["203.0.114.1", "10.0.0.1"], false));
         assert!(!allowed(&["10.0.0.1", "169.254.169.254"], true));

@@ -12,15 +12,15 @@ const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Octets of a token: with the name of who logs in, and encoded, it fits into a line of an exchange (RFC 4954 section 4: 12,288).
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
 /// Octets of `error` that are shown: the codes are short.
-const ERROR_SHOWN: usize = 60;
+const ERROR_BYTES_MAX: usize = 60;
 /// Octets of `error_description` that are shown: what is wrong stands at its beginning, then numbers for the provider's support.
-const DESCRIPTION_SHOWN: usize = 300;
+const DESCRIPTION_BYTES_MAX: usize = 300;
 /// Shorter secrets are not hidden in errors, because they would match within ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 
 /// A token, and for how long it holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Granted {
+pub(super) struct TokenResponse {
     pub(super) token: Secret,
     pub(super) lifetime: Duration,
     /// The refresh token to use from now on, if the endpoint rotates them (RFC 6749 section 6).
@@ -30,13 +30,17 @@ pub(super) struct Granted {
 /// # Errors
 /// The answer has no token; the text is for people. It quotes only the fields `error` and `error_description`: otherwise a tenant could
 /// declare any URL and read in the error what that server answers.
-pub(super) fn read(is_success: bool, body: &[u8], secrets: &[Secret]) -> Result<Granted, String> {
+pub(super) fn parse_response(
+    is_success: bool,
+    body: &[u8],
+    secrets: &[Secret],
+) -> Result<TokenResponse, String> {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     let field = |name: &str| answer.get(name).and_then(Value::as_str);
-    let text = |name: &str, bytes| shown(field(name), bytes, secrets);
-    let error = text("error", ERROR_SHOWN);
+    let text = |name: &str, bytes| sanitize(field(name), bytes, secrets);
+    let error = text("error", ERROR_BYTES_MAX);
     if !is_success || !error.is_empty() {
-        let description = text("error_description", DESCRIPTION_SHOWN);
+        let description = text("error_description", DESCRIPTION_BYTES_MAX);
         return Err(match (error.as_str(), description.as_str()) {
             ("", "") => "it gives no token, and does not say why".into(),
             (one, "") | ("", one) => format!("it gives no token: {one}"),
@@ -54,7 +58,7 @@ pub(super) fn read(is_success: bool, body: &[u8], secrets: &[Secret]) -> Result<
     };
     let lifetime = seconds.map_or(LIFETIME_DEFAULT, Duration::from_secs);
     let refresh_token = field("refresh_token").filter(|token| !token.is_empty());
-    Ok(Granted {
+    Ok(TokenResponse {
         refresh_token: refresh_token.map(Secret::from),
         token: token.into(),
         lifetime: lifetime.min(LIFETIME_MAX),
@@ -68,7 +72,7 @@ fn is_token(text: &str) -> bool {
 }
 
 /// On one line, short, and without `secrets`: the text is logged and may end up in a bounce.
-fn shown(text: Option<&str>, bytes: usize, secrets: &[Secret]) -> String {
+fn sanitize(text: Option<&str>, bytes: usize, secrets: &[Secret]) -> String {
     let mut text = text.unwrap_or_default().to_owned();
     for secret in secrets.iter().map(Secret::expose) {
         if secret.len() >= SECRET_BYTES_MIN {
@@ -87,13 +91,13 @@ mod tests {
     use super::*;
 
     fn granted(body: &str) -> Option<(String, u64)> {
-        let granted = read(true, body.as_bytes(), &[]).ok()?;
+        let granted = parse_response(true, body.as_bytes(), &[]).ok()?;
         let token = granted.token.expose().to_owned();
         Some((token, granted.lifetime.as_secs()))
     }
 
     #[test]
-    fn a_token_holds_for_as_long_as_is_said_and_else_for_an_hour() {
+    fn token_lifetime_defaults_to_one_hour() {
         for (says, seconds) in [
             (r#","expires_in":3599"#, 3599),
             (r#","expires_in":"599""#, 599),
@@ -123,15 +127,16 @@ mod tests {
 
     #[test]
     fn a_secret_that_the_endpoint_quotes_is_hidden() {
-        let secret = "r".repeat(2 * DESCRIPTION_SHOWN);
+        let secret = "r".repeat(2 * DESCRIPTION_BYTES_MAX);
         let body = format!(r#"{{"error_description":"Invalid refresh token: {secret}"}}"#);
-        let error = read(false, body.as_bytes(), &["".into(), secret.into()]).unwrap_err();
+        let error =
+            parse_response(false, body.as_bytes(), &["".into(), secret.into()]).unwrap_err();
         assert_eq!(error, "it gives no token: Invalid refresh token: (hidden)");
     }
 
     #[test]
-    fn of_a_refusal_only_its_own_words_are_shown_on_one_line_and_not_without_end() {
-        let refused = |body: &str| read(false, body.as_bytes(), &[]).unwrap_err();
+    fn error_response_is_sanitized_and_truncated() {
+        let refused = |body: &str| parse_response(false, body.as_bytes(), &[]).unwrap_err();
         let body = r#"{"error":"invalid_grant","error_description":"AADSTS65001: no\r\nconsent\u001b[31m\u0007","access_token":"t0k","secret":"s"}"#;
         assert_eq!(
             refused(body),
@@ -142,6 +147,6 @@ mod tests {
             "it gives no token, and does not say why"
         );
         let long = format!(r#"{{"error_description":"{}"}}"#, "ä".repeat(100_000));
-        assert!(refused(&long).len() < DESCRIPTION_SHOWN + 50);
+        assert!(refused(&long).len() < DESCRIPTION_BYTES_MAX + 50);
     }
 }

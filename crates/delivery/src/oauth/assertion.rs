@@ -54,7 +54,10 @@ pub(super) fn sign(
         .public_key()
         .ok_or(AssertionError::UnusableKey)?
         .to_vec();
-    let mut chain = body.chain.iter().filter_map(|der| Certificate::of(der));
+    let mut chain = body
+        .chain
+        .iter()
+        .filter_map(|der| Certificate::from_der(der));
     let leaf = chain.find(|one| one.public_key == public);
     let leaf = leaf.ok_or(AssertionError::KeyMismatch)?;
 
@@ -100,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_assertion_names_the_leaf_certificate_and_is_signed_with_its_rsa_key() {
+    fn assertion_is_signed_with_leaf_certificate_key() {
         let client = OAuthClient {
             token_url: "https://login.example/token".into(),
             client_id: "app".into(),

@@ -11,14 +11,14 @@ use hyper_util::rt::TokioIo;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Network;
-use super::answer::{self, Granted};
-use super::form::Form;
-use crate::http::{Url, secure};
+use super::answer::{self, TokenResponse};
+use super::form::TokenRequest;
+use crate::http::{Url, tls_handshake};
 
 /// How long all of it may take: mail waits for it, and providers answer within a second.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Octets of an answer: a token and a few short fields.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// Asks for a token at one of these addresses, which were judged. No redirect is followed: it would lead to an address that nobody judged.
 ///
@@ -28,22 +28,22 @@ pub(super) async fn token(
     network: Network<'_>,
     url: &Url,
     addresses: &[IpAddr],
-    form: Form,
-) -> Result<Granted, String> {
-    let asked = tokio::time::timeout(TIMEOUT, ask(network, url, addresses, form));
+    form: TokenRequest,
+) -> Result<TokenResponse, String> {
+    let request = tokio::time::timeout(TIMEOUT, send_token_request(network, url, addresses, form));
     let late = |_| format!("no answer within {} seconds", TIMEOUT.as_secs());
-    asked.await.map_err(late)?
+    request.await.map_err(late)?
 }
 
-async fn ask(
+async fn send_token_request(
     network: Network<'_>,
     url: &Url,
     addresses: &[IpAddr],
-    form: Form,
-) -> Result<Granted, String> {
+    form: TokenRequest,
+) -> Result<TokenResponse, String> {
     let dialed = network.dialer.connect(url, addresses).await;
     let socket = dialed.map_err(|error| error.to_string())?.socket;
-    let stream = secure(&network.tls.connector_to_known(), url, socket).await?;
+    let stream = tls_handshake(&network.tls.verifying_connector(), url, socket).await?;
     // What the library says of a message that it cannot read may quote it.
     let no_http = |_| "what it answers is no HTTP";
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
@@ -64,9 +64,9 @@ async fn ask(
                 .into(),
         );
     }
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX)
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
         .collect()
         .await;
     let body = body.map_err(|_| "its answer is too long, or ends before its time")?;
-    answer::read(status == StatusCode::OK, &body.to_bytes(), &form.secrets)
+    answer::parse_response(status == StatusCode::OK, &body.to_bytes(), &form.secrets)
 }

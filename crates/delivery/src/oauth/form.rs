@@ -14,20 +14,20 @@ use crate::credentials::Credential;
 const JWT_BEARER: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
 
 /// A token request.
-pub(super) struct Form {
+pub(super) struct TokenRequest {
     pub(super) body: Bytes,
     /// The values in `body` that no error may quote.
     pub(super) secrets: Vec<Secret>,
 }
 
-impl Form {
+impl TokenRequest {
     /// `rotated` replaces the refresh token of `credential`.
     pub(super) fn new(
         client: &OAuthClient,
         credential: &Credential,
         rotated: Option<&Secret>,
         federated_token_file: Option<&Path>,
-    ) -> Result<Form, AssertionError> {
+    ) -> Result<TokenRequest, AssertionError> {
         let client_secret = ("client_secret", credential.client_secret().clone());
         let (grant, assertion_type, secrets) = match client.credential {
             OAuthCredential::ClientSecret => ("client_credentials", "", vec![client_secret]),
@@ -68,7 +68,7 @@ impl Form {
             body.push('=');
             encode(value, &mut body);
         }
-        Ok(Form {
+        Ok(TokenRequest {
             body: Bytes::from_owner(body),
             secrets: secrets.into_iter().map(|(_, value)| value).collect(),
         })
@@ -115,7 +115,7 @@ mod tests {
         let expected = "grant_type=client_credentials&client_id=a-1\
                         &client_secret=p%26%3D%2B%20%25%7E%C3%A4\
                         &scope=https%3A%2F%2Fmail.example%2F.default";
-        let form = Form::new(&client, &credential, None, None).unwrap();
+        let form = TokenRequest::new(&client, &credential, None, None).unwrap();
         assert_eq!(form.body, expected);
     }
 
@@ -126,7 +126,7 @@ mod tests {
             refresh_token: Some("1//r".into()),
             ..Credential::default()
         };
-        let form = Form::new(&client, &credential, None, None).unwrap();
+        let form = TokenRequest::new(&client, &credential, None, None).unwrap();
         let expected = "grant_type=refresh_token&client_id=a-1&refresh_token=1%2F%2Fr";
         assert_eq!(form.body, expected);
     }
@@ -142,7 +142,7 @@ mod tests {
             (Some(missing.as_path()), "cannot read"),
             (Some(empty.as_path()), "is empty"),
         ] {
-            let form = Form::new(&client, &Credential::default(), None, file);
+            let form = TokenRequest::new(&client, &Credential::default(), None, file);
             let error = form.err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
         }

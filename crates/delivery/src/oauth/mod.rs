@@ -30,12 +30,12 @@ use crate::credentials::Credential;
 use crate::http::{Dialer, Url};
 use crate::mutex::lock;
 use crate::tls::NextHopTls;
-use form::Form;
+use form::TokenRequest;
 
 /// A token is replaced so long before its end, or at half its time where that is shorter: what begins with it has time to end.
-const EARLY: Duration = Duration::from_secs(60);
+const REFRESH_MARGIN: Duration = Duration::from_secs(60);
 /// An endpoint that gave no token is not asked again for so long by the same client, whatever waits.
-const PATIENCE: Duration = Duration::from_secs(15);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 /// Clients whose tokens are kept. Beyond, all are forgotten, which costs a request each.
 const CLIENTS_MAX: usize = 10_000;
 
@@ -57,7 +57,7 @@ pub(crate) struct Network<'n> {
     pub(crate) tls: &'n NextHopTls,
     pub(crate) dialer: Dialer<'n>,
     /// Endpoints may be on this machine and in private networks.
-    pub(crate) private: bool,
+    pub(crate) allow_private: bool,
     /// The node's federated token. `None` for a tenant's login, whose endpoint must not see it.
     pub(crate) federated_token_file: Option<&'n Path>,
 }
@@ -65,25 +65,25 @@ pub(crate) struct Network<'n> {
 /// The tokens of all clients.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
-    clients: Mutex<HashMap<Client, Arc<Place>>>,
+    clients: Mutex<HashMap<ClientKey, Arc<TokenSlot>>>,
 }
 
 /// With the name under which its secret is known.
-type Client = (Arc<OAuthClient>, String);
+type ClientKey = (Arc<OAuthClient>, String);
 
 /// One client's place: who holds it fetches, and the others wait for what comes of that.
-type Place = tokio::sync::Mutex<Last>;
+type TokenSlot = tokio::sync::Mutex<CachedToken>;
 
 /// What the last request of a client came to.
 #[derive(Debug, Default)]
-struct Last {
+struct CachedToken {
     /// The secret that it was made with.
     secret: Credential,
     /// The newest refresh token that was issued in place of the one in `secret`. In memory only.
     rotated: Option<Secret>,
     token: Option<Token>,
     /// Until when there is no other, and why.
-    refused: Option<(Instant, String)>,
+    failure: Option<(Instant, String)>,
 }
 
 impl Tokens {
@@ -98,16 +98,16 @@ impl Tokens {
         secret: &Credential,
         network: Network<'_>,
     ) -> Result<Token, String> {
-        let place = self.place(client, credential);
-        let mut last = place.lock().await;
+        let slot = self.slot(client, credential);
+        let mut last = slot.lock().await;
         if last.secret != *secret {
             // Changing another key of the Secret must not bring back an expired refresh token.
             let is_same_grant = last.secret.refresh_token == secret.refresh_token;
             let rotated = last.rotated.take().filter(|_| is_same_grant);
-            *last = Last {
+            *last = CachedToken {
                 secret: secret.clone(),
                 rotated,
-                ..Last::default()
+                ..CachedToken::default()
             };
         }
         let former = last.token.clone().filter(|token| now() < token.ends);
@@ -115,9 +115,9 @@ impl Tokens {
             return Ok(token);
         }
         // The former one serves until its very end.
-        let refused = last.refused.as_ref().filter(|(until, _)| now() < *until);
-        if let Some((_, why)) = refused {
-            return former.ok_or_else(|| why.clone());
+        let refused = last.failure.as_ref().filter(|(until, _)| now() < *until);
+        if let Some((_, reason)) = refused {
+            return former.ok_or_else(|| reason.clone());
         }
         match fetch(client, secret, &mut last.rotated, network).await {
             Ok(token) => {
@@ -125,24 +125,24 @@ impl Tokens {
                     is_new: false,
                     ..token.clone()
                 };
-                (last.token, last.refused) = (Some(kept), None);
+                (last.token, last.failure) = (Some(kept), None);
                 Ok(token)
             }
-            Err(why) => {
-                last.refused = Some((now() + PATIENCE, why.clone()));
-                former.ok_or(why)
+            Err(reason) => {
+                last.failure = Some((now() + FAILURE_BACKOFF, reason.clone()));
+                former.ok_or(reason)
             }
         }
     }
 
     /// The host that it is for does not take it any more.
     pub(crate) async fn forget(&self, client: &Arc<OAuthClient>, credential: &str, token: &Secret) {
-        let place = self.place(client, credential);
-        let mut last = place.lock().await;
+        let slot = self.slot(client, credential);
+        let mut last = slot.lock().await;
         last.token.take_if(|last| last.text == *token);
     }
 
-    fn place(&self, client: &Arc<OAuthClient>, credential: &str) -> Arc<Place> {
+    fn slot(&self, client: &Arc<OAuthClient>, credential: &str) -> Arc<TokenSlot> {
         let mut clients = lock(&self.clients);
         let key = (client.clone(), credential.to_owned());
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
@@ -159,33 +159,34 @@ async fn fetch(
     rotated: &mut Option<Secret>,
     network: Network<'_>,
 ) -> Result<Token, String> {
-    let asked = now();
+    let requested_at = now();
     let url = Url::parse(&client.token_url)
-        .map_err(|why| format!("the token URL cannot be used: {why}"))?;
-    let said = |why: String| format!("no token from {}: {why}", url.authority);
-    let form = Form::new(
+        .map_err(|reason| format!("the token URL cannot be used: {reason}"))?;
+    let with_context = |reason: String| format!("no token from {}: {reason}", url.authority);
+    let form = TokenRequest::new(
         client,
         secret,
         rotated.as_ref(),
         network.federated_token_file,
     );
-    let form = form.map_err(|error| said(error.to_string()))?;
+    let form = form.map_err(|error| with_context(error.to_string()))?;
     let addresses = network.dialer.addresses(&url).await;
-    let addresses = addresses.map_err(|error| said(error.to_string()))?;
+    let addresses = addresses.map_err(|error| with_context(error.to_string()))?;
     // There are none if the name is left to the proxy.
     if !addresses.is_empty() {
-        address::judge(&addresses, network.private).map_err(|why| said(why.to_owned()))?;
+        address::check_addresses(&addresses, network.allow_private)
+            .map_err(|reason| with_context(reason.to_owned()))?;
     }
     let granted = fetch::token(network, &url, &addresses, form).await;
-    let granted = granted.map_err(said)?;
+    let granted = granted.map_err(with_context)?;
     if granted.refresh_token.is_some() {
         *rotated = granted.refresh_token;
     }
-    let early = EARLY.min(granted.lifetime / 2);
+    let early = REFRESH_MARGIN.min(granted.lifetime / 2);
     Ok(Token {
         text: granted.token,
-        ends: asked + granted.lifetime,
-        renew: asked + granted.lifetime - early,
+        ends: requested_at + granted.lifetime,
+        renew: requested_at + granted.lifetime - early,
         is_new: true,
     })
 }

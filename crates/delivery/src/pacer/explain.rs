@@ -6,44 +6,44 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 use resource::{Catalog, SmartHost};
-use tls_policy::Demand;
+use tls_policy::TlsRequirement;
 
 use crate::clock::now;
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::limits::{Flow, Limits, Provider, Rules};
 use crate::lookup::Lookup;
 use crate::next_hop::NextHopQueue;
 use crate::next_hops::NextHops;
 use crate::resolve::RouteKey;
-use crate::site::{Site, Sites};
+use crate::site::{Site, SiteCache};
 
 /// How long the MX and the TLS policy are waited for: less than the allocator waits for this node.
-const LOOKUP: Duration = Duration::from_millis(1500);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Octets of destinations in one explanation, and parked lanes of a flow that are looked at for them.
-const DESTINATION_OCTETS_MAX: usize = 1 << 20;
+const DESTINATION_BYTES_MAX: usize = 1 << 20;
 const LANES_MAX: usize = 100_000;
 
 /// The parts of the node that an answer reads.
 pub(super) struct Explainer {
-    pub(super) configured: Arc<Configured>,
+    pub(super) configured: Arc<LiveConfig>,
     pub(super) limits: Arc<Limits>,
     pub(super) next_hops: Arc<NextHops>,
-    pub(super) sites: Arc<Sites>,
+    pub(super) sites: Arc<SiteCache>,
     pub(super) lookup: Arc<Lookup>,
 }
 
 pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::NodeExplanation {
-    let asked = question.request.unwrap_or_default();
-    if asked.names {
+    let request = question.request.unwrap_or_default();
+    if request.names {
         let catalog = node.configured.catalog.borrow().clone();
         return v1::NodeExplanation {
             id: question.id,
             node: node.configured.config.name.clone(),
-            names: catalog.map(|catalog| known_names(&catalog, &asked.tenant)),
+            names: catalog.map(|catalog| known_names(&catalog, &request.tenant)),
             ..Default::default()
         };
     }
-    let via = route(&node, &asked).await;
+    let via = route(&node, &request).await;
     let (rules, provider, now) = (node.limits.rules(), node.limits.provider(&via), now());
     let mut next_hops = node.next_hops.all();
     next_hops.retain(|next_hop| next_hop.provider.key == provider.key);
@@ -55,23 +55,27 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
     let is_shared = |one: &v1::Constraint| one.kind() > v1::ConstraintKind::HostsDown;
     let shared = next_hops
         .iter()
-        .filter_map(|one| one.binding(now).filter(is_shared));
+        .filter_map(|one| one.limiting_constraint(now).filter(is_shared));
     let held = own
-        .filter_map(|next_hop| next_hop.binding(now).or_else(|| next_hop.unanswered(now)))
+        .filter_map(|next_hop| {
+            next_hop
+                .limiting_constraint(now)
+                .or_else(|| next_hop.dialing_constraint(now))
+        })
         .chain(shared);
-    let mail = (&*asked.destination, &*asked.tenant, &*asked.class);
-    let everybody = node.limits.everybody();
+    let mail = (&*request.destination, &*request.tenant, &*request.class);
+    let everybody = node.limits.all_providers();
     let wide = everybody
         .flows()
         .into_iter()
-        .filter(|flow| is_meant(flow, mail) && flow.has_parked_for(mail.0));
+        .filter(|flow| flow_matches(flow, mail) && flow.has_parked_for(mail.0));
     let wide = wide.filter_map(|flow| rules.lane_pause((mail.0, &flow.tenant, &flow.class), now));
-    let binding = paused(&rules, &provider, mail, now)
+    let binding = applicable_pause(&rules, &provider, mail, now)
         .into_iter()
         .chain(wide)
         .chain(held);
-    let mut limits = rules.clone().terms(&via, &provider).limits;
-    limits.extend(rules.tenant(&asked.tenant).cloned());
+    let mut limits = rules.clone().effective_limits(&via, &provider).limits;
+    limits.extend(rules.tenant(&request.tenant).cloned());
     for limit in &mut limits {
         limit.key = pacing::provider_name(&limit.key).to_owned();
     }
@@ -87,7 +91,7 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
         binding: binding.min_by_key(|constraint| constraint.kind),
         connections: next_hops.iter().map(|next_hop| next_hop.open()).sum(),
         in_hand: flows.iter().map(|flow| flow.items() as u32).sum(),
-        accepted: provider.accepted_lately(now),
+        accepted: provider.recently_accepted(now),
         destinations,
         more_destinations,
         names: None,
@@ -108,7 +112,7 @@ fn known_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
 }
 
 /// The pause of this mail. An empty tenant or class stands for any that has mail waiting.
-pub(super) fn paused(
+pub(super) fn applicable_pause(
     rules: &Rules,
     provider: &Provider,
     (destination, tenant, class): (&str, &str, &str),
@@ -117,28 +121,29 @@ pub(super) fn paused(
     let of_flows = || {
         let flows = provider.flows();
         let flows = flows.iter().filter(|flow| flow.has_parked());
-        let mut flows = flows.filter(|flow| is_meant(flow, (destination, tenant, class)));
-        flows
-            .find_map(|flow| rules.closing(provider, (destination, &flow.tenant, &flow.class), now))
+        let mut flows = flows.filter(|flow| flow_matches(flow, (destination, tenant, class)));
+        flows.find_map(|flow| {
+            rules.blocking_pause(provider, (destination, &flow.tenant, &flow.class), now)
+        })
     };
-    (rules.closing(provider, (destination, tenant, class), now))
-        .or_else(|| rules.asked_for(provider, tenant, Duration::ZERO, now))
+    (rules.blocking_pause(provider, (destination, tenant, class), now))
+        .or_else(|| rules.provider_pause(provider, tenant, Duration::ZERO, now))
         .or_else(of_flows)
 }
 
-fn is_meant(flow: &Flow, (_, tenant, class): (&str, &str, &str)) -> bool {
+fn flow_matches(flow: &Flow, (_, tenant, class): (&str, &str, &str)) -> bool {
     ["", &flow.tenant].contains(&tenant) && ["", &flow.class].contains(&class)
 }
 
 /// Where such mail goes.
-async fn route(node: &Explainer, asked: &v1::WhyRequest) -> RouteKey {
-    let sender = Some(&*asked.sender_domain).filter(|domain| !domain.is_empty());
-    let via = (node.configured).via(&asked.destination, u64::MAX, &asked.tenant, sender);
+async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
+    let sender = Some(&*request.sender_domain).filter(|domain| !domain.is_empty());
+    let via = (node.configured).route_for(&request.destination, u64::MAX, &request.tenant, sender);
     // Without a sender, the tenant's own smart host is found by the mail that went there.
-    if sender.is_none() && node.limits.rules().is_routed_by_sender(&asked.tenant) {
-        let is_own = |host: &SmartHost| host.owner.as_deref() == Some(&*asked.tenant);
-        let own = (node.next_hops).chosen(|via| via.smart_hosts().iter().any(is_own));
-        if let Some(next_hop) = own.iter().find(|one| one.has_seen(&asked.destination)) {
+    if sender.is_none() && node.limits.rules().is_routed_by_sender(&request.tenant) {
+        let is_own = |host: &SmartHost| host.owner.as_deref() == Some(&*request.tenant);
+        let own = (node.next_hops).matching(|via| via.smart_hosts().iter().any(is_own));
+        if let Some(next_hop) = own.iter().find(|one| one.has_seen(&request.destination)) {
             return next_hop.via.clone();
         }
     }
@@ -148,7 +153,7 @@ async fn route(node: &Explainer, asked: &v1::WhyRequest) -> RouteKey {
     if crate::route::literal(domain).is_some() {
         return via;
     }
-    let site = match tokio::time::timeout(LOOKUP, node.lookup.site_of(domain)).await {
+    let site = match tokio::time::timeout(LOOKUP_TIMEOUT, node.lookup.resolve_site(domain)).await {
         Ok(site) => site.map(Arc::new),
         Err(_) => node.sites.latest(domain),
     };
@@ -160,7 +165,7 @@ fn hosts(via: &RouteKey) -> Vec<String> {
     let mut hosts = via.hosts();
     if let RouteKey::Site(site) = via {
         let each = hosts.iter_mut().zip(&site.demands);
-        for (host, demand) in each.filter(|(_, demand)| **demand != Demand::Nothing) {
+        for (host, demand) in each.filter(|(_, demand)| **demand != TlsRequirement::Nothing) {
             *host = format!("{host} [{demand}]");
         }
     }
@@ -169,7 +174,7 @@ fn hosts(via: &RouteKey) -> Vec<String> {
 
 /// The provider's destinations that this node knows of, and whether the list is cut.
 fn destinations(
-    sites: &Sites,
+    sites: &SiteCache,
     via: &RouteKey,
     flows: &[Arc<Flow>],
     next_hops: &[Arc<NextHopQueue>],
@@ -189,10 +194,10 @@ fn destinations(
             .iter()
             .flat_map(|flow| flow.parked_destinations(LANES_MAX)),
     );
-    let mut octets = 0;
+    let mut bytes = 0;
     let fitting = all.iter().take_while(|destination| {
-        octets += destination.len() + 3;
-        octets <= DESTINATION_OCTETS_MAX
+        bytes += destination.len() + 3;
+        bytes <= DESTINATION_BYTES_MAX
     });
     let fitting: Vec<String> = fitting.map(ToString::to_string).collect();
     let is_cut = fitting.len() < all.len();
@@ -206,14 +211,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_named_with_what_is_demanded_of_it() {
+    fn hosts_are_listed_with_tls_requirements() {
         let host = |host: &str| MxHost {
             preference: 0,
             host: host.into(),
         };
         let all = ["a.test", "b.test", "c.test"].map(host).into();
         let site = Site {
-            demands: vec![Demand::Certificate, Demand::Nothing, Demand::Unknown],
+            demands: vec![
+                TlsRequirement::Certificate,
+                TlsRequirement::Nothing,
+                TlsRequirement::Unknown,
+            ],
             ..Site::new(all, &Default::default())
         };
         let expected = [

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pacing::RATE_SPAN;
+use pacing::RATE_WINDOW;
 use proto::v1;
 use v1::ConstraintKind as Kind;
 
-use super::explain::paused;
+use super::explain::applicable_pause;
 use crate::limits::Limits;
-use crate::next_hop::Active;
+use crate::next_hop::ActiveNextHops;
 
-const UPDATE_EVERY: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One provider. Accounts at one smart host are added up.
 #[derive(Default)]
-struct Figures {
+struct ProviderStats {
     binding: Option<v1::Constraint>,
     down: Option<v1::Constraint>,
     connections: u32,
@@ -23,8 +23,8 @@ struct Figures {
     accepted: u32,
 }
 
-impl Figures {
-    fn bound_by(&mut self, constraint: Option<v1::Constraint>) {
+impl ProviderStats {
+    fn add_constraint(&mut self, constraint: Option<v1::Constraint>) {
         let all = self.binding.take().into_iter().chain(constraint);
         self.binding = all.min_by_key(|constraint| constraint.kind);
     }
@@ -32,7 +32,7 @@ impl Figures {
     /// Seconds until nothing waits; infinite where nothing says when.
     fn drain_seconds(&self, nodes: u32) -> f64 {
         let binding = self.binding.clone().unwrap_or_default();
-        let measured = f64::from(self.accepted) * f64::from(nodes) / RATE_SPAN.as_secs_f64();
+        let measured = f64::from(self.accepted) * f64::from(nodes) / RATE_WINDOW.as_secs_f64();
         let per_second = match binding.per_hour {
             0 => measured,
             per_hour => f64::from(per_hour) / 3600.0,
@@ -63,24 +63,24 @@ fn labels(constraint: &v1::Constraint) -> (&'static str, String) {
 pub(super) struct Gauges {
     updated: Option<Instant>,
     /// The providers that were shown last, each with the series that are 1.
-    shown: BTreeMap<String, Option<(&'static str, String)>>,
+    exported: BTreeMap<String, Option<(&'static str, String)>>,
 }
 
 impl Gauges {
-    pub(super) fn update(&mut self, limits: &Limits, active: &Active, now: Instant) {
-        if self.updated.is_some_and(|at| now < at + UPDATE_EVERY) {
+    pub(super) fn update(&mut self, limits: &Limits, active: &ActiveNextHops, now: Instant) {
+        if self.updated.is_some_and(|at| now < at + UPDATE_INTERVAL) {
             return;
         }
         self.updated = Some(now);
-        let before = std::mem::take(&mut self.shown);
-        let mut all = figures(limits, active, now);
+        let before = std::mem::take(&mut self.exported);
+        let mut all = provider_stats(limits, active, now);
         for name in before
             .keys()
             .filter(|name| !all.contains_key(*name))
             .cloned()
             .collect::<Vec<_>>()
         {
-            all.insert(name, Figures::default());
+            all.insert(name, ProviderStats::default());
         }
         for (name, figures) in all {
             let binding = figures.binding.as_ref();
@@ -103,22 +103,26 @@ impl Gauges {
             metrics::gauge!("postroad_provider_waiting_items", "provider" => name.clone())
                 .set(figures.waiting as f64);
             if new.is_some() || figures.connections > 0 || figures.waiting > 0 {
-                self.shown.insert(name, new);
+                self.exported.insert(name, new);
             }
         }
     }
 }
 
-fn figures(limits: &Limits, active: &Active, now: Instant) -> BTreeMap<String, Figures> {
+fn provider_stats(
+    limits: &Limits,
+    active: &ActiveNextHops,
+    now: Instant,
+) -> BTreeMap<String, ProviderStats> {
     let rules = limits.rules();
-    let mut all: BTreeMap<String, Figures> = BTreeMap::new();
+    let mut all: BTreeMap<String, ProviderStats> = BTreeMap::new();
     let providers = limits.named_providers();
     for provider in &providers {
         let figures = all.entry(provider.name().to_owned()).or_default();
         let in_hand: usize = provider.flows().iter().map(|flow| flow.items()).sum();
         figures.waiting += provider.backlog(now) + in_hand as u64;
-        figures.accepted += provider.accepted_lately(now);
-        figures.bound_by(paused(&rules, provider, ("", "", ""), now));
+        figures.accepted += provider.recently_accepted(now);
+        figures.add_constraint(applicable_pause(&rules, provider, ("", "", ""), now));
     }
     if providers.is_empty() {
         return all;
@@ -127,16 +131,16 @@ fn figures(limits: &Limits, active: &Active, now: Instant) -> BTreeMap<String, F
         if let Some(figures) = all.get_mut(next_hop.provider.name()) {
             figures.connections += next_hop.open();
             let is_down = |one: &v1::Constraint| one.kind() == Kind::HostsDown;
-            match next_hop.binding(now) {
+            match next_hop.limiting_constraint(now) {
                 Some(down) if is_down(&down) => figures.down = Some(down),
-                binding => figures.bound_by(binding),
+                binding => figures.add_constraint(binding),
             }
         }
     }
     // One site that is down does not hold back a provider whose others take mail.
     for figures in all.values_mut().filter(|one| one.accepted == 0) {
         let down = figures.down.take();
-        figures.bound_by(down);
+        figures.add_constraint(down);
     }
     all
 }

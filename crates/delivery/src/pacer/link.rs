@@ -11,18 +11,18 @@ use tonic::Code;
 pub(super) const FIRST_REPORT: u64 = 1;
 /// Between two tries, and before queue nodes that were too old are asked again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-const TOO_OLD_FOR: Duration = Duration::from_secs(5);
+const UNSUPPORTED_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The longest wait between two tries while no queue node answers.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 /// How long a node may take to say whether it leads.
-const FIRST_ANSWER: Duration = Duration::from_secs(2);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) enum Heard {
+pub(super) enum LinkEvent {
     Up(Stream),
     Answer(Box<v1::ShareAnswer>),
     Down,
     /// The leader's program has no allocator.
-    TooOld,
+    Unsupported,
 }
 
 /// The sending side. Dropping it ends the stream.
@@ -39,23 +39,23 @@ impl Stream {
 }
 
 /// Keeps a stream open for as long as it runs.
-pub(super) async fn follow(queue: QueueClient, node: String, heard: mpsc::Sender<Heard>) {
+pub(super) async fn follow(queue: QueueClient, node: String, events: mpsc::Sender<LinkEvent>) {
     let (mut turn, mut topology, mut was_up) = (0, queue.topology(), false);
     loop {
         let address = queue.control_candidate(turn);
-        let pause = match stream(&queue, &address, &node, &heard).await {
+        let pause = match stream(&queue, &address, &node, &events).await {
             Ok(()) => {
                 (turn, was_up) = (0, true);
-                let _ = heard.send(Heard::Down).await;
+                let _ = events.send(LinkEvent::Down).await;
                 RETRY_AFTER
             }
             Err(Code::Unimplemented) if is_leader(&queue, &address).unwrap_or(!was_up) => {
-                let _ = heard.send(Heard::TooOld).await;
-                TOO_OLD_FOR
+                let _ = events.send(LinkEvent::Unsupported).await;
+                UNSUPPORTED_RETRY_AFTER
             }
             Err(_) => {
                 turn += 1;
-                let _ = heard.send(Heard::Down).await;
+                let _ = events.send(LinkEvent::Down).await;
                 (RETRY_AFTER * (1 + turn as u32 / 20)).min(RETRY_AFTER_MAX)
             }
         };
@@ -87,7 +87,7 @@ async fn stream(
     queue: &QueueClient,
     address: &str,
     node: &str,
-    heard: &mpsc::Sender<Heard>,
+    events: &mpsc::Sender<LinkEvent>,
 ) -> Result<(), Code> {
     let first = v1::ShareReport {
         node: node.to_owned(),
@@ -97,14 +97,14 @@ async fn stream(
     let opened = queue.shares(address, first).await;
     let (reports, mut answers) = opened.map_err(|status| status.code())?;
     let leads = |answer: &v1::ShareAnswer| answer.not_leader.is_none();
-    let first = tokio::time::timeout(FIRST_ANSWER, answers.message()).await;
+    let first = tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, answers.message()).await;
     let first = first
         .map_err(|_| Code::Unavailable)?
         .map_err(|status| status.code())?;
     let mut answer = first.filter(leads).ok_or(Code::Unavailable)?;
     let ended = CancellationToken::new();
     let _ends = ended.clone().drop_guard();
-    let _ = heard.send(Heard::Up(Stream { reports, _ends })).await;
+    let _ = events.send(LinkEvent::Up(Stream { reports, _ends })).await;
     let mut topology = queue.topology();
     // A leader whose machine dies closes no stream.
     let mut leader = topology
@@ -112,7 +112,7 @@ async fn stream(
         .leader_of_group(0)
         .map(str::to_owned);
     loop {
-        let _ = heard.send(Heard::Answer(Box::new(answer))).await;
+        let _ = events.send(LinkEvent::Answer(Box::new(answer))).await;
         answer = loop {
             tokio::select! {
                 next = answers.message() => match next.ok().flatten().filter(leads) {

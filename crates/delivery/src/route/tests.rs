@@ -8,7 +8,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 fn mx(list: &[(u16, &str)]) -> MxAnswer {
-    MxAnswer::of_records(
+    MxAnswer::from_records(
         list.iter()
             .map(|(preference, host)| (*preference, host.to_string())),
     )
@@ -26,7 +26,7 @@ fn names(answer: MxAnswer) -> Result<Vec<String>, (bool, &'static str)> {
 }
 
 #[test]
-fn what_the_dns_says_becomes_hosts_or_a_reason() {
+fn mx_response_maps_to_hosts_or_error() {
     let ok = |list: &[&str]| Ok(list.iter().map(|name| name.to_string()).collect());
     let table = [
         (mx(&[(20, "b"), (10, "a")]), ok(&["a", "b"])),
@@ -48,7 +48,7 @@ fn what_the_dns_says_becomes_hosts_or_a_reason() {
 }
 
 #[test]
-fn addresses_follow_their_hosts_and_ours_end_the_list() {
+fn hops_keep_host_order_and_stop_at_own_address() {
     let host = |preference, name: &str| MxHost {
         preference,
         host: name.into(),
@@ -131,7 +131,7 @@ fn found(counts: &[Option<u8>]) -> Vec<(MxHost, AddressAnswer)> {
 }
 
 #[test]
-fn no_host_hides_the_others_and_a_route_knows_whether_it_has_all() {
+fn route_spreads_addresses_and_tracks_completeness() {
     let of = |counts: &[Option<u8>], cut| {
         let route = hops("d.example", found(counts), 25, false, cut, is_own);
         let per_host = |route: Route| {
@@ -141,7 +141,7 @@ fn no_host_hides_the_others_and_a_route_knows_whether_it_has_all() {
                 hops.filter(|hop| hop.host == name).count()
             };
             let each: Vec<_> = (0..counts.len()).map(of_host).collect();
-            (each, route.whole)
+            (each, route.is_complete)
         };
         route
             .map(per_host)
@@ -178,7 +178,7 @@ fn an_mx_record_may_name_an_address() {
         ("192.0.2.example", None),
         ("mx1", None),
     ] {
-        assert_eq!(address_in(host), expected.map(ip), "{host}");
+        assert_eq!(parse_mx_address(host), expected.map(ip), "{host}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dns::{Answer, Resolver};
 use proto::QueueClient;
-use tls_policy::cache::{Due, Fetched};
+use tls_policy::cache::{DueFetch, FetchedPolicy};
 use tls_policy::sts::{Mode, Policy, Record, policy_host, record_name};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -20,16 +20,16 @@ use crate::mutex::lock;
 use crate::tls::Trust;
 
 /// Lookups of TXT records and reads from the queue that are under way, and likewise fetches. Each has a socket.
-const LOOKUPS_AT_ONCE: usize = 256;
-const FETCHES_AT_ONCE: usize = 128;
+const MAX_CONCURRENT_LOOKUPS: usize = 256;
+const MAX_CONCURRENT_FETCHES: usize = 128;
 /// How long mail waits for a TXT record. Some name servers answer only the questions that they know.
-const RECORD_PATIENCE: Duration = Duration::from_secs(3);
-/// After a question without an answer, mail waits only [`SILENT_PATIENCE`] for the next ones for so long.
-const SILENT_FOR_MS: u64 = 5 * 60_000;
+const TXT_TIMEOUT: Duration = Duration::from_secs(3);
+/// After a question without an answer, mail waits only [`SHORT_TXT_TIMEOUT`] for the next ones for so long.
+const SHORT_TIMEOUT_PERIOD_MS: u64 = 5 * 60_000;
 /// Enough for an answer that came too late the last time, and is in the name server's cache by now.
-const SILENT_PATIENCE: Duration = Duration::from_millis(300);
+const SHORT_TXT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often the queue is asked about a domain while no fetch is due.
-const READ_EVERY_MS: u64 = 5 * 60_000;
+const READ_INTERVAL_MS: u64 = 5 * 60_000;
 /// How soon a request that the queue did not answer is repeated.
 const QUEUE_RETRY_MS: u64 = 60_000;
 
@@ -41,7 +41,7 @@ pub(crate) struct Policies {
     trust: Arc<Trust>,
     port: u16,
     /// Ends the checks that are under way.
-    cut_off: CancellationToken,
+    abort: CancellationToken,
     table: Mutex<Table>,
     lookups: Semaphore,
     fetches: Semaphore,
@@ -54,7 +54,7 @@ impl Policies {
         proxies: Proxies,
         trust: Arc<Trust>,
         port: u16,
-        cut_off: CancellationToken,
+        abort: CancellationToken,
     ) -> Arc<Policies> {
         Arc::new(Policies {
             queue,
@@ -62,26 +62,26 @@ impl Policies {
             proxies,
             trust,
             port,
-            cut_off,
+            abort,
             table: Mutex::default(),
-            lookups: Semaphore::new(LOOKUPS_AT_ONCE),
-            fetches: Semaphore::new(FETCHES_AT_ONCE),
+            lookups: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
+            fetches: Semaphore::new(MAX_CONCURRENT_FETCHES),
         })
     }
 
     /// The policy that holds for a domain, after a check. Cancel safe: the check goes on.
-    pub(crate) async fn of(self: &Arc<Self>, domain: &str) -> Option<Arc<Policy>> {
-        let (ready, is_new) = self.with(domain, |entry, _| {
+    pub(crate) async fn policy_for(self: &Arc<Self>, domain: &str) -> Option<Arc<Policy>> {
+        let (ready, is_new) = self.with_entry(domain, |entry, _| {
             let is_new = entry.checking.is_none();
             (entry.checking.get_or_insert_default().clone(), is_new)
         });
         if is_new {
             let check = self.clone().check(domain.to_owned(), ready.clone());
             // A check that is cut off releases no mail: it has not found out whether there is a policy.
-            tokio::spawn(self.cut_off.clone().run_until_cancelled_owned(check));
+            tokio::spawn(self.abort.clone().run_until_cancelled_owned(check));
         }
         ready.cancelled().await;
-        self.with(domain, |entry, now_ms| {
+        self.with_entry(domain, |entry, now_ms| {
             entry.cached.current(now_ms).map(|one| one.policy.clone())
         })
     }
@@ -99,7 +99,7 @@ impl Policies {
         })
     }
 
-    fn with<T>(&self, domain: &str, change: impl FnOnce(&mut Entry, u64) -> T) -> T {
+    fn with_entry<T>(&self, domain: &str, change: impl FnOnce(&mut Entry, u64) -> T) -> T {
         let now_ms = self.now_ms();
         lock(&self.table).with(domain, now_ms, |entry| change(entry, now_ms))
     }
@@ -112,7 +112,7 @@ impl Policies {
             }
             self.fetch(&domain, due.id).await;
         }
-        let unwritten = self.with(&domain, |entry, now_ms| {
+        let unwritten = self.with_entry(&domain, |entry, now_ms| {
             entry.checking = None;
             let is_due = entry.write_due_ms.take_if(|at| *at <= now_ms).is_some();
             entry.cached.current(now_ms).filter(|_| is_due).cloned()
@@ -121,15 +121,15 @@ impl Policies {
         if let Some(fetched) = unwritten
             && !stored::write(&self.queue, &domain, &fetched).await
         {
-            self.with(&domain, |entry, now_ms| {
+            self.with_entry(&domain, |entry, now_ms| {
                 entry.write_due_ms = Some(now_ms + QUEUE_RETRY_MS);
             });
         }
     }
 
     /// Asks the DNS and the queue, and says what is to be fetched after that.
-    async fn due(&self, domain: &str, ready: &CancellationToken) -> Option<Due> {
-        let (reads, is_silent) = self.with(domain, |entry, now_ms| {
+    async fn due(&self, domain: &str, ready: &CancellationToken) -> Option<DueFetch> {
+        let (reads, is_silent) = self.with_entry(domain, |entry, now_ms| {
             (entry.read_due_ms <= now_ms, now_ms < entry.silent_until_ms)
         });
         let _permit = self.lookups.acquire().await;
@@ -138,23 +138,25 @@ impl Policies {
                 self.read(domain).await;
             }
         };
-        let mut asked = pin!(self.record(domain));
+        let mut txt_lookup = pin!(self.record(domain));
         let soon = async {
             match is_silent {
-                true => tokio::time::timeout(SILENT_PATIENCE, &mut asked).await.ok(),
-                false => Some((&mut asked).await),
+                true => tokio::time::timeout(SHORT_TXT_TIMEOUT, &mut txt_lookup)
+                    .await
+                    .ok(),
+                false => Some((&mut txt_lookup).await),
             }
         };
         let record = match tokio::join!(soon, read) {
             (Some(record), ()) => record,
             (None, ()) => {
                 ready.cancel();
-                asked.await
+                txt_lookup.await
             }
         };
         let due = || {
-            self.with(domain, |entry, now_ms| {
-                entry.cached.due(record.as_ref(), now_ms)
+            self.with_entry(domain, |entry, now_ms| {
+                entry.cached.due_fetch(record.as_ref(), now_ms)
             })
         };
         // Another node may have fetched it already.
@@ -166,16 +168,16 @@ impl Policies {
 
     async fn record(&self, domain: &str) -> Option<Record> {
         let name = record_name(domain);
-        let answer = tokio::time::timeout(RECORD_PATIENCE, self.resolver.txt(&name)).await;
-        self.with(domain, |entry, now_ms| {
+        let answer = tokio::time::timeout(TXT_TIMEOUT, self.resolver.txt(&name)).await;
+        self.with_entry(domain, |entry, now_ms| {
             entry.silent_until_ms = if answer.is_err() {
-                now_ms + SILENT_FOR_MS
+                now_ms + SHORT_TIMEOUT_PERIOD_MS
             } else {
                 0
             };
         });
         match answer {
-            Ok(Answer::Found(records)) => Record::of(&records).ok(),
+            Ok(Answer::Found(records)) => Record::from_txt_records(&records).ok(),
             _ => None,
         }
     }
@@ -189,10 +191,10 @@ impl Policies {
                 "the queue's copy of the MTA-STS policy cannot be read"
             );
         }
-        self.with(domain, |entry, now_ms| {
+        self.with_entry(domain, |entry, now_ms| {
             entry.read_due_ms = now_ms
                 + if found.is_ok() {
-                    READ_EVERY_MS
+                    READ_INTERVAL_MS
                 } else {
                     QUEUE_RETRY_MS
                 };
@@ -204,26 +206,26 @@ impl Policies {
 
     async fn fetch(&self, domain: &str, id: String) {
         let _permit = self.fetches.acquire().await;
-        let tls = self.trust.of_pool();
+        let tls = self.trust.for_pool();
         let found = fetch(domain, &self.resolver, &self.proxies, &tls, self.port).await;
         let result = match &found {
             Ok(_) => "fetched",
-            Err(FetchError::NoAnswer(_)) => "no_answer",
-            Err(FetchError::Faulty(_)) => "faulty",
+            Err(FetchError::Unavailable(_)) => "no_answer",
+            Err(FetchError::InvalidResponse(_)) => "faulty",
         };
         metrics::counter!("postroad_mta_sts_fetches_total", "result" => result).increment(1);
         let error = match found {
             Ok(policy) => {
                 tracing::info!(domain, id, mode = %policy.mode, "fetched an MTA-STS policy");
-                return self.with(domain, |entry, at_ms| {
+                return self.with_entry(domain, |entry, at_ms| {
                     let policy = Arc::new(policy);
-                    entry.cached.replace(Fetched { id, at_ms, policy });
+                    entry.cached.replace(FetchedPolicy { id, at_ms, policy });
                     entry.write_due_ms = Some(0);
                 });
             }
             Err(error) => error,
         };
-        let mode = self.with(domain, |entry, now_ms| {
+        let mode = self.with_entry(domain, |entry, now_ms| {
             entry.cached.fail(id, now_ms);
             entry.cached.current(now_ms).map(|one| one.policy.mode)
         });

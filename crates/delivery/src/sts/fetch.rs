@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::http::{Dialer, Proxies, Url};
 use crate::tls::{self, TlsClients};
-use FetchError::{Faulty, NoAnswer};
+use FetchError::{InvalidResponse, Unavailable};
 
 /// The port of policy hosts.
 pub const HTTPS_PORT: u16 = crate::config::POLICY_PORT;
@@ -33,10 +33,10 @@ const HEADER_BYTES_MAX: usize = 64 * 1024;
 pub enum FetchError {
     /// The host or its name server did not answer, or asks to come back later.
     #[error("{0}")]
-    NoAnswer(String),
+    Unavailable(String),
     /// The answer is wrong, and stays so until the domain's owner corrects it.
     #[error("{0}")]
-    Faulty(String),
+    InvalidResponse(String),
 }
 
 /// Fetches the policy of `domain`, whatever its TXT record says. `port` is [`HTTPS_PORT`] outside tests.
@@ -58,28 +58,28 @@ pub async fn fetch(
         port,
         path: POLICY_PATH.to_owned(),
     };
-    let asked = tokio::time::timeout(TIMEOUT, ask(&url, resolver, proxies, tls));
-    let late = |_| NoAnswer(format!("no answer within {} seconds", TIMEOUT.as_secs()));
+    let asked = tokio::time::timeout(TIMEOUT, request_policy(&url, resolver, proxies, tls));
+    let late = |_| Unavailable(format!("no answer within {} seconds", TIMEOUT.as_secs()));
     asked.await.map_err(late)?
 }
 
-async fn ask(
+async fn request_policy(
     url: &Url,
     resolver: &Resolver,
     proxies: &Proxies,
     tls: &TlsClients,
 ) -> Result<Policy, FetchError> {
     let name = ServerName::try_from(url.host.clone());
-    let name = name.map_err(|_| Faulty("no certificate can have its name".into()))?;
+    let name = name.map_err(|_| InvalidResponse("no certificate can have its name".into()))?;
     let (addresses, proxy_may_resolve) = match resolver.addresses(&url.host).await {
         AddressAnswer::Found(all) => {
-            let allowed = callable(AddressAnswer::Found(all.clone()))?;
+            let allowed = allowed_addresses(AddressAnswer::Found(all.clone()))?;
             // Given the name, a proxy might choose an address that was left out.
             let is_complete = allowed == all;
             (allowed, is_complete)
         }
         _ if proxies.applies_to(url) => (Vec::new(), true),
-        unresolved => (callable(unresolved)?, false),
+        unresolved => (allowed_addresses(unresolved)?, false),
     };
     let dialer = Dialer {
         resolver,
@@ -87,22 +87,24 @@ async fn ask(
         proxy_may_resolve,
     };
     let dialed = dialer.connect(url, &addresses).await;
-    let socket = dialed.map_err(|error| NoAnswer(error.to_string()))?.socket;
-    let shaken = TlsConnector::from(tls.known.clone()).connect(name, socket);
-    let stream = shaken.await.map_err(|error| {
-        let text = format!("no TLS: {}", tls::why_none_with_stranger(&error));
+    let socket = dialed
+        .map_err(|error| Unavailable(error.to_string()))?
+        .socket;
+    let handshake = TlsConnector::from(tls.verified.clone()).connect(name, socket);
+    let stream = handshake.await.map_err(|error| {
+        let text = format!("no TLS: {}", tls::describe_handshake_error(&error));
         match error
             .get_ref()
             .is_some_and(|inner| inner.is::<rustls::Error>())
         {
-            true => Faulty(text),
-            false => NoAnswer(text),
+            true => InvalidResponse(text),
+            false => Unavailable(text),
         }
     })?;
     // The library's own text may quote what the host sent.
     let no_http = |error: hyper::Error| match error.is_parse() {
-        true => Faulty("its answer is not HTTP".into()),
-        false => NoAnswer("it closed the connection without an answer".into()),
+        true => InvalidResponse("its answer is not HTTP".into()),
+        false => Unavailable("it closed the connection without an answer".into()),
     };
     let mut client = http1::Builder::new();
     let client = client.max_buf_size(HEADER_BYTES_MAX);
@@ -116,48 +118,48 @@ async fn ask(
         // Some web firewalls refuse a request without it.
         .header(USER_AGENT, "Postroad")
         .body(Empty::<Bytes>::new())
-        .map_err(|_| Faulty("its name cannot stand in a request".into()))?;
-    read(sender.send_request(request).await.map_err(no_http)?).await
+        .map_err(|_| InvalidResponse("its name cannot stand in a request".into()))?;
+    parse_response(sender.send_request(request).await.map_err(no_http)?).await
 }
 
 /// The addresses that may be called. Private ones may, like those of MX hosts, because domains within a company have them. Nothing but a
 /// handshake reaches a server that has no certificate for the policy host.
-fn callable(answer: AddressAnswer) -> Result<Vec<IpAddr>, FetchError> {
+fn allowed_addresses(answer: AddressAnswer) -> Result<Vec<IpAddr>, FetchError> {
     let mut addresses = match answer {
         AddressAnswer::Found(addresses) => addresses,
-        AddressAnswer::TempFail(why) => return Err(NoAnswer(why)),
+        AddressAnswer::TempFail(why) => return Err(Unavailable(why)),
         AddressAnswer::NoAddress | AddressAnswer::NoDomain => {
-            return Err(Faulty("it has no address".into()));
+            return Err(InvalidResponse("it has no address".into()));
         }
     };
     addresses.retain(|ip| address_scope(*ip) != AddressScope::Never);
     match addresses.is_empty() {
-        true => Err(Faulty(
+        true => Err(InvalidResponse(
             "it has only link-local or reserved addresses".into(),
         )),
         false => Ok(addresses),
     }
 }
 
-async fn read(response: Response<Incoming>) -> Result<Policy, FetchError> {
+async fn parse_response(response: Response<Incoming>) -> Result<Policy, FetchError> {
     let status = response.status();
-    let said = format!("it answers with the status {}", status.as_u16());
+    let status_text = format!("it answers with the status {}", status.as_u16());
     match status {
         StatusCode::OK => {}
         _ if status.is_redirection() => {
-            return Err(Faulty(format!(
-                "{said}, and senders must not follow a redirect"
+            return Err(InvalidResponse(format!(
+                "{status_text}, and senders must not follow a redirect"
             )));
         }
-        StatusCode::TOO_MANY_REQUESTS => return Err(NoAnswer(said)),
-        _ if status.is_server_error() => return Err(NoAnswer(said)),
-        _ => return Err(Faulty(said)),
+        StatusCode::TOO_MANY_REQUESTS => return Err(Unavailable(status_text)),
+        _ if status.is_server_error() => return Err(Unavailable(status_text)),
+        _ => return Err(InvalidResponse(status_text)),
     }
     // So that a page which a stranger can place on the host is no policy (RFC 8461 section 3.2).
     let field = response.headers().get(CONTENT_TYPE);
     let media_type = field.and_then(|field| field.to_str().ok()?.split(';').next());
     if !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("text/plain")) {
-        return Err(Faulty(
+        return Err(InvalidResponse(
             "the media type of its answer is not text/plain".into(),
         ));
     }
@@ -165,13 +167,13 @@ async fn read(response: Response<Incoming>) -> Result<Policy, FetchError> {
     let body = body
         .await
         .map_err(|error| match error.is::<LengthLimitError>() {
-            true => Faulty(format!(
+            true => InvalidResponse(format!(
                 "its answer has more than {POLICY_BYTES_MAX} octets"
             )),
-            false => NoAnswer("its answer is cut short".into()),
+            false => Unavailable("its answer is cut short".into()),
         })?;
     let policy = Policy::parse(&body.to_bytes());
-    policy.map_err(|error| Faulty(format!("its policy is not valid: {error}")))
+    policy.map_err(|error| InvalidResponse(format!("its policy is not valid: {error}")))
 }
 
 #[cfg(test)]
@@ -182,11 +184,14 @@ mod tests {
     fn link_local_and_reserved_addresses_are_left_out() {
         let ips =
             |all: &[&str]| -> Vec<IpAddr> { all.iter().map(|ip| ip.parse().unwrap()).collect() };
-        let left = |all: &[&str]| callable(AddressAnswer::Found(ips(all)));
+        let left = |all: &[&str]| allowed_addresses(AddressAnswer::Found(ips(all)));
         assert_eq!(
             left(&["fe80::1", "192.0.2.1", "10.0.0.1"]),
             Ok(ips(&["192.0.2.1", "10.0.0.1"]))
         );
-        assert!(matches!(left(&["fe80::1", "0.0.0.0"]), Err(Faulty(_))));
+        assert!(matches!(
+            left(&["fe80::1", "0.0.0.0"]),
+            Err(InvalidResponse(_))
+        ));
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use proto::client::{CallError, RECORD_VALUE_MAX};
 use proto::{QueueClient, v1};
-use tls_policy::cache::Fetched;
+use tls_policy::cache::FetchedPolicy;
 
 /// How long mail waits for the copy. A shard elects a new leader within this time.
-const READ_PATIENCE: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn key(domain: &str) -> Bytes {
     format!("mta-sts/{domain}").into()
@@ -20,25 +20,28 @@ fn count_failure(operation: &'static str) {
 }
 
 /// The copy, if there is one that can be read.
-pub(super) async fn read(queue: &QueueClient, domain: &str) -> Result<Option<Fetched>, String> {
+pub(super) async fn read(
+    queue: &QueueClient,
+    domain: &str,
+) -> Result<Option<FetchedPolicy>, String> {
     let (records, key) = (queue.records(), key(domain));
     if !records.available() {
         return Ok(None);
     }
     let asked = records.get(records.known_shard_for(&key), vec![key]);
-    let found = match tokio::time::timeout(READ_PATIENCE, asked).await {
+    let found = match tokio::time::timeout(READ_TIMEOUT, asked).await {
         Ok(found) => found.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {READ_PATIENCE:?}")),
+        Err(_) => Err(format!("no answer within {READ_TIMEOUT:?}")),
     };
     let record = found
         .inspect_err(|_| count_failure("read"))?
         .pop()
         .flatten();
-    Ok(record.and_then(|record| Fetched::decode(&record.value)))
+    Ok(record.and_then(|record| FetchedPolicy::decode(&record.value)))
 }
 
 /// Replaces the copy. `false`: that failed, and may work later.
-pub(super) async fn write(queue: &QueueClient, domain: &str, fetched: &Fetched) -> bool {
+pub(super) async fn write(queue: &QueueClient, domain: &str, fetched: &FetchedPolicy) -> bool {
     let (records, key) = (queue.records(), key(domain));
     if !records.available() {
         return false;

@@ -4,42 +4,42 @@ use std::sync::Arc;
 
 use resource::{CaBundle, Catalog, DeliverySettings, Target, TlsPolicy};
 use tls_client::{ClientCache, MissingCa, TlsClients};
-use tls_policy::Demand;
+use tls_policy::TlsRequirement;
 
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::demands::is_sts_exception;
 use crate::resolve::RouteKey;
 use crate::route::Hop;
 
 /// Client configurations that follow the declared CA bundles.
 pub(crate) struct Trust {
-    configured: Arc<Configured>,
+    configured: Arc<LiveConfig>,
     cache: ClientCache,
 }
 
 impl Trust {
-    pub(crate) fn new(base: TlsClients, configured: Arc<Configured>) -> Trust {
+    pub(crate) fn new(base: TlsClients, configured: Arc<LiveConfig>) -> Trust {
         let cache = ClientCache::new(base);
         Trust { configured, cache }
     }
 
     /// For HTTPS and other connections to which only the pool's bundle applies. While it is
     /// missing, they trust less.
-    pub(crate) fn of_pool(&self) -> TlsClients {
+    pub(crate) fn for_pool(&self) -> TlsClients {
         let name = self.configured.settings().ca;
         let bundle = name.and_then(|name| self.bundle(name).ok());
         self.cache.get(bundle.as_slice())
     }
 
     /// For a connection to this host.
-    pub(super) fn of_hop(&self, hop: &Hop) -> Result<TlsClients, MissingCa> {
+    pub(super) fn for_hop(&self, hop: &Hop) -> Result<TlsClients, MissingCa> {
         Ok(self.cache.get(&self.bundles(hop)?))
     }
 
     /// The bundles that a connection to this host depends on. The pool's counts only where a CA
     /// must vouch for the host, so other mail does not wait for it.
     pub(crate) fn bundles(&self, hop: &Hop) -> Result<Vec<CaBundle>, MissingCa> {
-        let needs_ca = checks_certificate(hop) && !matches!(hop.demand, Demand::Dane(_));
+        let needs_ca = checks_certificate(hop) && !matches!(hop.demand, TlsRequirement::Dane(_));
         let pool = needs_ca.then(|| self.configured.settings().ca).flatten();
         let names = pool.into_iter().chain(hop.ca.clone());
         names.map(|name| self.bundle(name)).collect()
@@ -88,7 +88,7 @@ impl<'a> TrustChange<'a> {
         match via {
             RouteKey::Mx(_) => false,
             RouteKey::Site(site) => {
-                self.pool_changed && site.demands.contains(&Demand::Certificate)
+                self.pool_changed && site.demands.contains(&TlsRequirement::Certificate)
             }
             RouteKey::Fixed(targets) => targets.iter().any(is_changed),
             RouteKey::SmartHosts(hosts) => hosts.iter().any(|host| is_changed(&host.target)),

@@ -9,10 +9,14 @@ use crate::connection::Connection;
 impl Worker {
     /// Learns from a transaction whether BDAT works with its host. `true`: the host refused the command and not the message, which may go
     /// with DATA at once.
-    pub(super) fn wants_data(&self, connection: &Connection, outcome: &Outcome) -> bool {
+    pub(super) fn should_retry_with_data(
+        &self,
+        connection: &Connection,
+        outcome: &Outcome,
+    ) -> bool {
         let mut all = outcome.recipients.iter();
         let sent = all.find(|one| (Stage::Data..=Stage::FinalDot).contains(&one.stage));
-        let Some(sent) = sent.filter(|_| connection.chunks()) else {
+        let Some(sent) = sent.filter(|_| connection.uses_bdat()) else {
             return false;
         };
         let code = sent.reply.as_ref().map(|reply| reply.code);

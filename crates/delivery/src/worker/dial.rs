@@ -7,13 +7,13 @@ use mail::RelayMark;
 use mail::code::report::TLS_FAILED;
 use proto::v1;
 use resource::TlsPolicy;
-use smtp::client::{About, Config, NextHop, Question, Stage, Timeouts, Tls};
-use tls_policy::Demand;
+use smtp::client::{Config, FailureScope, NextHop, Question, Stage, Timeouts, Tls};
+use tls_policy::TlsRequirement;
 
 use super::Worker;
-use crate::attempt::{self, At};
+use crate::attempt::{self, AttemptInfo};
 use crate::clock::now;
-use crate::connection::{Connection, Event, Unopened, millis};
+use crate::connection::{Connection, Event, OpenError, millis};
 use crate::login::Login;
 use crate::route::Hop;
 use crate::{demands, guard, tls};
@@ -27,18 +27,18 @@ impl Worker {
         let test_domain = self.parts.configured.config.test_domain;
         if let Err(refused) = guard::check_address(&catalog.unwrap_or_default(), hop, test_domain) {
             // RFC 3463 X.4.4: unable to route.
-            let result = At::hop(hop, 0, 0).deferred("4.4.4", &refused.to_string());
+            let result = AttemptInfo::for_hop(hop, 0, 0).deferred("4.4.4", &refused.to_string());
             return Err(Box::new(v1::RecipientResult {
                 never_reached: true,
                 ..result
             }));
         }
-        if let Some(used_up) = self.is_used_up(hop) {
+        if let Some(used_up) = self.quota_exhausted(hop) {
             return Err(Box::new(used_up));
         }
         let ca_bundles = self.parts.tls.trust.bundles(hop).map_err(|missing| {
             // RFC 3463 X.3.5: system incorrectly configured.
-            Box::new(At::hop(hop, 0, 0).deferred("4.3.5", &missing.to_string()))
+            Box::new(AttemptInfo::for_hop(hop, 0, 0).deferred("4.3.5", &missing.to_string()))
         })?;
         let mut connection = match &hop.login {
             Some(login) => self.dial_and_log_in(hop, login).await?,
@@ -49,7 +49,7 @@ impl Worker {
     }
 
     /// Whether the CA bundles for its host have changed since the connection was opened.
-    pub(super) fn has_other_trust(&self, connection: &Connection) -> bool {
+    pub(super) fn trust_changed(&self, connection: &Connection) -> bool {
         let current = self.parts.tls.trust.bundles(&connection.hop);
         current.as_ref() != Ok(&connection.ca_bundles)
     }
@@ -57,13 +57,13 @@ impl Worker {
     async fn dial_without_login(&self, hop: &Hop) -> Result<Connection, Box<v1::RecipientResult>> {
         let starttls = tls::starttls(hop);
         let dialed = match self.dial_once(hop, starttls, "", None).await {
-            Err(Undialed::Tls(_, text)) if starttls == Tls::Opportunistic => {
-                self.parts.tls.fell_back(hop, &text);
+            Err(SessionError::Tls(_, text)) if starttls == Tls::Opportunistic => {
+                self.parts.tls.record_plaintext_fallback(hop, &text);
                 self.dial_once(hop, Tls::Off, &text, None).await
             }
             outcome => outcome,
         };
-        let mut connection = dialed.map_err(|undialed| undialed.under(&hop.demand))?;
+        let mut connection = dialed.map_err(|undialed| undialed.apply_tls_policy(&hop.demand))?;
         self.note_tls(&mut connection);
         Ok(connection)
     }
@@ -74,14 +74,14 @@ impl Worker {
         if !connection.tls.is_empty() {
             return habits.note_tls(hop.address);
         }
-        let is_withdrawn = hop.tls == TlsPolicy::Opportunistic && !connection.offered().starttls;
+        let is_withdrawn = hop.tls == TlsPolicy::Opportunistic && !connection.extensions().starttls;
         if is_withdrawn && habits.had_tls(hop.address) {
-            self.parts.tls.downgraded(hop);
-            connection.in_clear = "the host offered STARTTLS before and no longer does";
+            self.parts.tls.record_downgrade(hop);
+            connection.plaintext_reason = "the host offered STARTTLS before and no longer does";
         }
-        if let Demand::Testing { .. } = hop.demand {
-            demands::count(&hop.demand, false);
-            connection.in_clear =
+        if let TlsRequirement::Testing { .. } = hop.demand {
+            demands::record_policy_result(&hop.demand, false);
+            connection.plaintext_reason =
                 "the domain's MTA-STS policy would forbid that, and is in the mode testing";
         }
     }
@@ -93,56 +93,57 @@ impl Worker {
         starttls: Tls,
         no_tls: &str,
         login: Option<&Login>,
-    ) -> Result<Connection, Undialed> {
+    ) -> Result<Connection, SessionError> {
         let start = now();
         let config = Arc::new(self.client_config(hop, starttls, login));
-        let patience = self.settings.connect_timeout;
+        let connect_timeout = self.settings.connect_timeout;
         let tls = &self.parts.tls;
-        let reached = || At::hop(hop, 0, millis(now() - start));
+        let reached = || AttemptInfo::for_hop(hop, 0, millis(now() - start));
         let failed = |text: String| {
             tracing::debug!(hop = %hop.address, text, "no TLS");
             let result = reached().deferred(&TLS_FAILED.to_string(), &text);
-            Undialed::Tls(Box::new(result), text)
+            SessionError::Tls(Box::new(result), text)
         };
-        let opened = Connection::open(hop.clone(), config, patience, login, tls).await;
+        let opened = Connection::open(hop.clone(), config, connect_timeout, login, tls).await;
         let mut connection = match opened {
             Ok(connection) => connection,
-            Err(Unopened::Tls(text)) => return Err(failed(text)),
-            Err(Unopened::Unreached(text)) => return Err(unreached(hop, start, &text)),
+            Err(OpenError::Tls(text)) => return Err(failed(text)),
+            Err(OpenError::Unreachable(text)) => return Err(unreachable_error(hop, start, &text)),
         };
-        no_tls.clone_into(&mut connection.no_tls);
+        no_tls.clone_into(&mut connection.tls_failure);
         metrics::counter!("postroad_connections_total").increment(1);
         loop {
             match connection.next(std::future::pending()).await {
                 Event::Ask(Question::Next) => return Ok(connection),
-                Event::StartTls => connection = connection.secure(tls).await.map_err(failed)?,
+                Event::StartTls => connection = connection.start_tls(tls).await.map_err(failed)?,
                 Event::Broken(failure) => {
                     tracing::debug!(hop = %hop.address, text = failure.text, stage = ?failure.stage, "no SMTP session");
-                    if let Some(banner) = connection.noise() {
+                    if let Some(banner) = connection.unexpected_line() {
                         tracing::info!(hop = %hop.address, banner, "the next hop does not speak SMTP");
                     }
                     connection.flush().await;
-                    let mut result = Box::new(connection.at(start).refused(&failure));
-                    if connection.broke_by_certificate(&failure) {
+                    let mut result =
+                        Box::new(connection.attempt_info(start).session_failure(&failure));
+                    if connection.is_client_certificate_rejection(&failure) {
                         result.text = format!(
                             "the host ended the session when it had seen this relay's certificate: {}",
                             result.text
                         );
-                        return Err(Undialed::Login(result));
+                        return Err(SessionError::Login(result));
                     }
-                    if failure.stage == Stage::Auth && failure.about == About::Setup {
-                        return Err(Undialed::Login(result));
+                    if failure.stage == Stage::Auth && failure.scope == FailureScope::Setup {
+                        return Err(SessionError::Login(result));
                     }
-                    self.learn_from(&failure, hop);
-                    return Err(match connection.broke_by_tls(&failure) {
-                        true => Undialed::Tls(result, failure.text),
-                        false => Undialed::Other(result),
+                    self.record_session_failure(&failure, hop);
+                    return Err(match connection.is_tls_failure(&failure) {
+                        true => SessionError::Tls(result, failure.text),
+                        false => SessionError::Other(result),
                     });
                 }
                 Event::Closed => {
-                    let at = connection.at(start);
+                    let at = connection.attempt_info(start);
                     let result = at.deferred("4.4.2", "the session ended at its start");
-                    return Err(Undialed::Other(Box::new(result)));
+                    return Err(SessionError::Other(Box::new(result)));
                 }
                 _ => {}
             }
@@ -165,7 +166,7 @@ impl Worker {
             true => NextHop::Mx,
             false => NextHop::Declared,
         };
-        let login = login.and_then(|login| login.with.clone());
+        let login = login.and_then(|login| login.sasl_credentials.clone());
         let cluster = self.parts.queue.view();
         Config {
             timeouts,
@@ -173,7 +174,7 @@ impl Worker {
             next_hop,
             lmtp: hop.lmtp,
             chunking: self.parts.habits.may_chunk(hop.address, now()),
-            pipelining: !self.next_hop.speaks_one_by_one(now()),
+            pipelining: !self.next_hop.is_pipelining_disabled(now()),
             // After a login, only the account's rights count at our edge.
             own_mark: login
                 .is_none()
@@ -181,47 +182,50 @@ impl Worker {
             login,
             mechanisms: self.parts.logins.mechanisms(hop),
             nonce: format!("{:032x}", rand::random::<u128>()),
-            ..Config::new(self.parts.configured.hello())
+            ..Config::new(self.parts.configured.ehlo_host())
         }
     }
 }
 
 /// No SMTP session with a host, and the result to report; with TLS as the cause, also a text about it.
-pub(super) enum Undialed {
+pub(super) enum SessionError {
     Tls(Box<v1::RecipientResult>, String),
     /// It does not take our login, and would not take it again.
     Login(Box<v1::RecipientResult>),
     Other(Box<v1::RecipientResult>),
 }
 
-impl Undialed {
+impl SessionError {
     /// The result under a domain's policy. A host that has not proved who it is cannot return mail, whatever it says.
-    fn under(self, demand: &Demand) -> Box<v1::RecipientResult> {
-        let is_about_tls = matches!(self, Undialed::Tls(..));
+    fn apply_tls_policy(self, demand: &TlsRequirement) -> Box<v1::RecipientResult> {
+        let is_about_tls = matches!(self, SessionError::Tls(..));
         let mut result = self.into_result();
-        if demand.is_binding() {
-            attempt::wait(&mut result);
+        if demand.requires_tls() {
+            attempt::make_deferred(&mut result);
             if is_about_tls {
-                demands::count(demand, false);
-                result.text = attempt::cut(&demands::unmet(demand, &result.text));
+                demands::record_policy_result(demand, false);
+                result.text =
+                    attempt::truncate_text(&demands::unmet_policy_message(demand, &result.text));
             }
         }
         result
     }
 
     pub(super) fn into_result(self) -> Box<v1::RecipientResult> {
-        let (Undialed::Tls(result, _) | Undialed::Login(result) | Undialed::Other(result)) = self;
+        let (SessionError::Tls(result, _)
+        | SessionError::Login(result)
+        | SessionError::Other(result)) = self;
         result
     }
 }
 
-fn unreached(hop: &Hop, start: Instant, text: &str) -> Undialed {
+fn unreachable_error(hop: &Hop, start: Instant, text: &str) -> SessionError {
     let took = millis(now() - start);
     metrics::counter!("postroad_connections_failed_total").increment(1);
     tracing::debug!(hop = %hop.address, text, "no connection");
     // RFC 3463 X.4.1: no answer from host.
-    let result = At::hop(hop, took, took).deferred("4.4.1", text);
-    Undialed::Other(Box::new(v1::RecipientResult {
+    let result = AttemptInfo::for_hop(hop, took, took).deferred("4.4.1", text);
+    SessionError::Other(Box::new(v1::RecipientResult {
         never_reached: true,
         ..result
     }))
@@ -229,7 +233,7 @@ fn unreached(hop: &Hop, start: Instant, text: &str) -> Undialed {
 
 /// Of two hosts' failures the one to report: a host that spoke, then one that was reached; a host that defers outweighs one
 /// that fails, for it may still take the mail.
-pub(super) fn worse(
+pub(super) fn failure_to_report(
     before: Option<v1::RecipientResult>,
     now: v1::RecipientResult,
 ) -> v1::RecipientResult {

@@ -3,8 +3,8 @@
 
 use proto::v1;
 
-use super::{LOST_MAX, Worker, quit};
-use crate::attempt::{self, Work};
+use super::{LOST_CONNECTIONS_MAX, Worker, quit};
+use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::connection::Connection;
 use crate::route::{Hop, Route};
@@ -12,7 +12,7 @@ use crate::route::{Hop, Route};
 /// MX hosts that may say "later" to one message in one attempt, as in Postfix. A third one would say the same, and count it.
 const DEFERRING_HOSTS_MAX: usize = 2;
 /// Attempts after which all hosts are asked: the best ones may be broken for good.
-const ATTEMPTS_SPARING: u32 = 2;
+const ATTEMPTS_BEFORE_ALL_HOSTS: u32 = 2;
 
 impl Worker {
     /// Sends one item in as many transactions as the host needs, one right after the other
@@ -20,19 +20,19 @@ impl Worker {
     pub(super) async fn attempt(
         &mut self,
         connection: &mut Connection,
-        work: Work,
+        work: DeliveryItem,
         used: bool,
     ) -> Option<bool> {
         let mut over = self.transact_catching_panics(connection, work, used).await;
-        while let Some((mut work, results)) = self.rest.take() {
+        while let Some((mut work, results)) = self.next_transaction_item.take() {
             if over.is_some() {
-                if work.is_delivered_in_part() || work.lost >= LOST_MAX {
+                if work.is_delivered_in_part() || work.lost_connections >= LOST_CONNECTIONS_MAX {
                     self.end_attempt(work, results, Some(&connection.hop));
                 } else {
                     // The host hung up after a refusal. The rest follows on a new connection.
-                    work.lost += 1;
+                    work.lost_connections += 1;
                     self.parts.outcomes.leased().requeue(work.item);
-                    (self.carry, self.again) = (Some((work, results)), true);
+                    (self.reconnect_item, self.retry_same_host) = (Some((work, results)), true);
                 }
                 break;
             }
@@ -45,42 +45,43 @@ impl Worker {
     /// `route.hops[at]` stands and serves the next hop: what is wrong is more often about one mail than about a host. A host with
     /// several addresses is one host (RFC 5321 section 5.1: "multihoming"): it would give the same answer at each of them, and
     /// a greylist or a rate counts each asking.
-    pub(super) async fn try_elsewhere(
+    pub(super) async fn try_other_hosts(
         &mut self,
-        mut work: Work,
+        mut work: DeliveryItem,
         mut results: Vec<v1::RecipientResult>,
         route: &Route,
         at: usize,
     ) {
         let hops = &route.hops;
-        let mut asked: Vec<&Hop> = hops.get(at).into_iter().collect();
+        let mut tried: Vec<&Hop> = hops.get(at).into_iter().collect();
         // One that was asked said nothing of the mail itself.
         let mut in_doubt = false;
-        let mut deferring = usize::from(attempt::is_told(&results) && self.judged);
+        let mut deferring = usize::from(attempt::host_deferred(&results) && self.message_judged);
         for hop in hops.get(at + 1..).unwrap_or_default() {
-            if asked.iter().any(|host| self.speaks_for(host, hop)) {
+            if tried.iter().any(|host| self.reply_applies_to(host, hop)) {
                 continue;
             }
             let is_sparing =
-                self.next_hop.via.is_by_mx() && work.handout.attempts < ATTEMPTS_SPARING;
-            let is_another_host = !asked.iter().any(|host| host.is_same_host(hop));
-            let has_heard = is_sparing && is_another_host && deferring >= DEFERRING_HOSTS_MAX;
-            if self.parts.lifecycle.leaving.is_cancelled()
-                || has_heard
+                self.next_hop.via.is_by_mx() && work.handout.attempts < ATTEMPTS_BEFORE_ALL_HOSTS;
+            let is_another_host = !tried.iter().any(|host| host.is_same_host(hop));
+            let enough_deferrals =
+                is_sparing && is_another_host && deferring >= DEFERRING_HOSTS_MAX;
+            if self.parts.lifecycle.draining.is_cancelled()
+                || enough_deferrals
                 || !self.next_hop.may_dial(true, now())
             {
                 break;
             }
-            work.go_on(&results);
+            work.retain_for_next_host(&results);
             if work.handout.recipients.is_empty() {
                 break;
             }
             let mut stores = &*self.parts.outcomes;
-            let begun = lease::outcomes::ask_next_host(&mut stores, work.item, now());
+            let begun = lease::outcomes::begin_next_host(&mut stores, work.item, now());
             if let Err(stop) = begun {
                 return self.parts.outcomes.give_up(work.item, stop);
             }
-            self.let_close().await;
+            self.wait_after_close().await;
             let Ok(mut connection) = self.dial(hop).await else {
                 continue;
             };
@@ -88,51 +89,56 @@ impl Worker {
             if over.is_none() {
                 quit(connection).await;
             }
-            let (again, said) = match (self.put_off.take(), self.carry.take()) {
-                (Some((again, said)), _) => {
-                    asked.push(hop);
-                    (again, Some(said))
-                }
-                // Lost under the item: what the host before it said is the better answer.
-                (None, Some((again, said))) => {
-                    if attempt::is_told(&said) {
-                        asked.push(hop);
-                        in_doubt = true;
+            let (again, host_results) =
+                match (self.next_host_item.take(), self.reconnect_item.take()) {
+                    (Some((again, host_results)), _) => {
+                        tried.push(hop);
+                        (again, Some(host_results))
                     }
-                    (again, None)
-                }
-                (None, None) => return,
-            };
-            deferring += usize::from(said.as_deref().is_some_and(attempt::is_told) && self.judged);
-            (work, results) = (again, attempt::merge(results, said));
+                    // Lost under the item: what the host before it said is the better answer.
+                    (None, Some((again, host_results))) => {
+                        if attempt::host_deferred(&host_results) {
+                            tried.push(hop);
+                            in_doubt = true;
+                        }
+                        (again, None)
+                    }
+                    (None, None) => return,
+                };
+            deferring += usize::from(
+                host_results.as_deref().is_some_and(attempt::host_deferred) && self.message_judged,
+            );
+            (work, results) = (again, attempt::merge(results, host_results));
         }
         // Hosts before `at` were passed over because they could not be reached, others had no place on the route.
-        let was_asked = |hop: &Hop| asked.iter().any(|host| host.is_same_host(hop));
-        if in_doubt || !route.whole || !hops.iter().all(was_asked) {
-            attempt::wait_for_the_rest(&mut results);
+        let was_asked = |hop: &Hop| tried.iter().any(|host| host.is_same_host(hop));
+        if in_doubt || !route.is_complete || !hops.iter().all(was_asked) {
+            attempt::defer_local_rejections(&mut results);
         }
-        let whose = (work.tenant().to_owned(), work.destination().to_owned());
+        let tenant_and_destination = (work.tenant().to_owned(), work.destination().to_owned());
         self.end_attempt(work, results, None);
-        if self.refused && !self.judged {
-            self.hold_back(whose);
+        if self.setup_rejected && !self.message_judged {
+            self.handle_setup_rejection(tenant_and_destination);
         }
     }
 
-    /// What a host said at the address of `asked` holds at that of `hop` too. One that refuses this relay may take it at an address of
+    /// What a host said at the address of `tried` holds at that of `hop` too. One that refuses this relay may take it at an address of
     /// the other family: large receivers refuse IPv6 senders whose address has no name in the DNS.
-    fn speaks_for(&self, asked: &Hop, hop: &Hop) -> bool {
-        let same_family = asked.address.is_ipv4() == hop.address.is_ipv4();
-        asked.is_same_host(hop) && (same_family || !self.refused)
+    fn reply_applies_to(&self, tried: &Hop, hop: &Hop) -> bool {
+        let same_family = tried.address.is_ipv4() == hop.address.is_ipv4();
+        tried.is_same_host(hop) && (same_family || !self.setup_rejected)
     }
 
     /// Where to connect for an item that lost its connection to `hops[at]`: there once more (`again`) if that had served
     /// others or may do better now, else at the next address, or, where the host said itself why, at the next host.
-    pub(super) fn place_after(&self, hops: &[Hop], at: usize, again: bool) -> usize {
+    pub(super) fn next_hop_after_loss(&self, hops: &[Hop], at: usize, again: bool) -> usize {
         if again {
             return at;
         }
-        let told = |(_, results): &(Work, Vec<v1::RecipientResult>)| attempt::is_told(results);
-        match self.carry.as_ref().is_some_and(told) {
+        let told = |(_, results): &(DeliveryItem, Vec<v1::RecipientResult>)| {
+            attempt::host_deferred(results)
+        };
+        match self.reconnect_item.as_ref().is_some_and(told) {
             true => next_host(hops, at),
             false => at + 1,
         }
@@ -142,7 +148,11 @@ impl Worker {
 /// Where to connect after no session came about with `hops[at]`. "Later" holds for the whole host: it is not asked at its other
 /// addresses, and no password that it refused is shown there. "No" may be about the address: large receivers refuse those of IPv6 that have
 /// no name.
-pub(super) fn place_after_failure(hops: &[Hop], at: usize, failure: &v1::RecipientResult) -> usize {
+pub(super) fn next_hop_after_failure(
+    hops: &[Hop],
+    at: usize,
+    failure: &v1::RecipientResult,
+) -> usize {
     match failure.code / 100 {
         4 => next_host(hops, at),
         _ if hops[at].login.is_some() && !failure.never_reached => next_host(hops, at),

@@ -6,11 +6,11 @@ use proto::v1;
 use resource::{Catalog, SmartHostLogin};
 
 use super::Worker;
-use super::dial::Undialed;
-use crate::attempt::At;
+use super::dial::SessionError;
+use crate::attempt::AttemptInfo;
 use crate::connection::Connection;
 use crate::http::Dialer;
-use crate::login::{Login, Without};
+use crate::login::{CredentialError, Login};
 use crate::oauth::Network;
 use crate::route::Hop;
 use crate::tls;
@@ -23,26 +23,26 @@ impl Worker {
         declared: &SmartHostLogin,
     ) -> Result<Connection, Box<v1::RecipientResult>> {
         let logins = &self.parts.logins;
-        if let Some(known) = logins.trouble(hop) {
+        if let Some(known) = logins.recent_failure(hop) {
             return Err(Box::new(known));
         }
         let starttls = tls::starttls(hop);
         let mut login = self.login(hop, declared).await?;
         let mut dialed = self.dial_once(hop, starttls, "", Some(&login)).await;
         // The secret may have changed meanwhile, and a token may be taken back before its time.
-        if matches!(dialed, Err(Undialed::Login(_)))
-            && (!logins.is_current(&login) || logins.renew(&login).await)
+        if matches!(dialed, Err(SessionError::Login(_)))
+            && (!logins.is_current(&login) || logins.discard_token(&login).await)
         {
             login = self.login(hop, declared).await?;
             dialed = self.dial_once(hop, starttls, "", Some(&login)).await;
         }
         match dialed {
             Ok(connection) => {
-                logins.succeeded(hop, connection.login_mechanism());
+                logins.record_success(hop, connection.login_mechanism());
                 Ok(connection)
             }
-            Err(Undialed::Login(result)) => {
-                logins.refused(hop, &login, &result);
+            Err(SessionError::Login(result)) => {
+                logins.record_rejection(hop, &login, &result);
                 Err(result)
             }
             Err(other) => Err(other.into_result()),
@@ -62,30 +62,32 @@ impl Worker {
             dialer: Dialer {
                 resolver: &self.parts.resolver,
                 proxies: &configured.config.proxies,
-                proxy_may_resolve: is_administrators(&catalog, declared),
+                proxy_may_resolve: is_admin_login(&catalog, declared),
             },
-            private: configured.private_token_endpoints(),
+            allow_private: configured.private_token_endpoints(),
             federated_token_file: token_file_for(&catalog, declared, token_file),
         };
         let found = self.parts.logins.get(declared, network).await;
-        found.map_err(|Without { reason, text }| {
+        found.map_err(|CredentialError { reason, text }| {
             // RFC 3463 X.3.5: system incorrectly configured.
-            let result = At::hop(hop, 0, 0).deferred("4.3.5", &text);
-            self.parts.logins.lacked(hop, reason, &result);
+            let result = AttemptInfo::for_hop(hop, 0, 0).deferred("4.3.5", &text);
+            self.parts
+                .logins
+                .record_missing_credentials(hop, reason, &result);
             Box::new(result)
         })
     }
 }
 
-fn is_of_pool(catalog: &Catalog, login: &SmartHostLogin) -> bool {
+fn is_pool_login(catalog: &Catalog, login: &SmartHostLogin) -> bool {
     let mut pool = catalog.pool_smart_hosts().iter();
     pool.any(|host| host.login.as_ref() == Some(login))
 }
 
 /// Whether the pool or the RelayCluster's namespace declares the login.
-fn is_administrators(catalog: &Catalog, login: &SmartHostLogin) -> bool {
+fn is_admin_login(catalog: &Catalog, login: &SmartHostLogin) -> bool {
     let (namespace, _) = login.credential.split_once('/').unwrap_or_default();
-    is_of_pool(catalog, login) || namespace == catalog.cluster_namespace()
+    is_pool_login(catalog, login) || namespace == catalog.cluster_namespace()
 }
 
 /// Only the pool's logins get the node's federated token, because their token URL receives it.
@@ -94,7 +96,7 @@ fn token_file_for<'a>(
     login: &SmartHostLogin,
     file: Option<&'a Path>,
 ) -> Option<&'a Path> {
-    file.filter(|_| is_of_pool(catalog, login))
+    file.filter(|_| is_pool_login(catalog, login))
 }
 
 #[cfg(test)]

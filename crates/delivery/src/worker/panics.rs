@@ -6,19 +6,23 @@ use std::panic::AssertUnwindSafe;
 use futures::FutureExt;
 
 use super::Worker;
-use crate::attempt::Work;
+use crate::attempt::DeliveryItem;
 use crate::connection::Connection;
 use crate::outcomes::after_panic;
 
 impl Worker {
     /// A panic outside a transaction is due to the next hop, so it defers all that waits for it.
-    pub(super) async fn visit_catching_panics(&mut self) {
-        if AssertUnwindSafe(self.visit()).catch_unwind().await.is_err() {
-            self.carry = self
-                .carry
+    pub(super) async fn serve_catching_panics(&mut self) {
+        if AssertUnwindSafe(self.connect_and_serve())
+            .catch_unwind()
+            .await
+            .is_err()
+        {
+            self.reconnect_item = self
+                .reconnect_item
                 .take()
-                .or(self.rest.take())
-                .or(self.put_off.take());
+                .or(self.next_transaction_item.take())
+                .or(self.next_host_item.take());
             self.fail(&after_panic(), true, None);
         }
     }
@@ -27,13 +31,17 @@ impl Worker {
     pub(super) async fn transact_catching_panics(
         &mut self,
         connection: &mut Connection,
-        work: Work,
+        work: DeliveryItem,
         used: bool,
     ) -> Option<bool> {
         let (item, outcomes) = (work.item, self.parts.outcomes.clone());
         let over = outcomes.catch_panic(item, self.transact(connection, work, used));
         over.await.unwrap_or_else(|| {
-            for kept in [&mut self.carry, &mut self.rest, &mut self.put_off] {
+            for kept in [
+                &mut self.reconnect_item,
+                &mut self.next_transaction_item,
+                &mut self.next_host_item,
+            ] {
                 kept.take_if(|(work, _)| work.item == item);
             }
             Some(used)

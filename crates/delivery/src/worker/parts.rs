@@ -6,35 +6,35 @@ use dns::Resolver;
 use proto::QueueClient;
 use suppression::Checker;
 
-use crate::configured::Configured;
+use crate::configured::LiveConfig;
 use crate::connections::Connections;
-use crate::declared::Declared;
+use crate::declared::KnownInboundDomains;
 use crate::dispatch::Dispatcher;
 use crate::dkim::Signatures;
-use crate::habits::Habits;
+use crate::habits::HostCapabilityCache;
 use crate::lifecycle::Lifecycle;
 use crate::limits::Limits;
 use crate::login::Logins;
 use crate::notice::Notices;
 use crate::outcomes::Outcomes;
 use crate::quota::Quotas;
-use crate::returned::Returned;
-use crate::site::Sites;
+use crate::returned::FeedbackHandler;
+use crate::site::SiteCache;
 use crate::suspects::Suspects;
 use crate::tls::NextHopTls;
 
 /// See the module.
 pub(crate) struct Parts {
-    pub(crate) configured: Arc<Configured>,
+    pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
 
     // For reaching a host.
     pub(crate) resolver: Resolver,
-    pub(crate) sites: Arc<Sites>,
-    pub(crate) declared: Arc<Declared>,
+    pub(crate) sites: Arc<SiteCache>,
+    pub(crate) declared: Arc<KnownInboundDomains>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) tls: NextHopTls,
-    pub(crate) habits: Habits,
+    pub(crate) habits: HostCapabilityCache,
     pub(crate) logins: Arc<Logins>,
 
     // For sending a message.
@@ -42,7 +42,7 @@ pub(crate) struct Parts {
     pub(crate) quotas: Quotas,
     pub(crate) suspects: Arc<Suspects>,
     pub(crate) signatures: Arc<Signatures>,
-    pub(crate) returned: Arc<Returned>,
+    pub(crate) returned: Arc<FeedbackHandler>,
     pub(crate) suppressions: Arc<Checker>,
 
     // For what follows.

@@ -7,28 +7,28 @@ use resource::pacing::{EchoedNames, ReplyAction, ReplyRule};
 use smtp::client::{Outcome, Stage, Verdict};
 
 use super::{Parts, Worker};
-use crate::attempt::{self, Work};
+use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::route::Hop;
 use crate::suppress;
 
 /// Octets of a reply that other nodes and people are told.
-const REPLY_OCTETS_MAX: usize = 200;
+const REPLY_BYTES_MAX: usize = 200;
 /// Attempts of a message after which it no longer comes back early: a refusal may be about this very message after all.
 const EARLY_ATTEMPTS_MAX: u32 = 2;
 
 /// What a refusal of a connection led to.
-pub(super) enum Heeded {
+pub(super) enum ThrottleEffect {
     No,
     /// The provider has enough connections, at its other hosts too.
-    Crowded,
-    Slowed,
+    TooManyConnections,
+    Throttled,
 }
 
 /// Verdicts that rules change, by recipient.
-pub(super) struct Ruling(Vec<(u32, ReplyAction)>);
+pub(super) struct VerdictOverrides(Vec<(u32, ReplyAction)>);
 
-impl Ruling {
+impl VerdictOverrides {
     /// Somebody's mail is returned, so no other connection is tried.
     pub(super) fn is_final(&self) -> bool {
         let returns = |(_, action): &(u32, ReplyAction)| {
@@ -40,7 +40,7 @@ impl Ruling {
     pub(super) fn apply(
         self,
         results: &mut [v1::RecipientResult],
-        work: &Work,
+        work: &DeliveryItem,
         hop: &Hop,
         parts: &Parts,
     ) {
@@ -49,7 +49,7 @@ impl Ruling {
                 continue;
             };
             if !matches!(action, ReplyAction::Return | ReplyAction::Suppress) {
-                attempt::wait(result);
+                attempt::make_deferred(result);
                 continue;
             }
             result.set_verdict(v1::Verdict::Failed);
@@ -63,7 +63,9 @@ impl Ruling {
                     .borrow()
                     .clone()
                     .unwrap_or_default();
-                if let Some(entry) = suppress::by_rule(&catalog, work, recipient, &note) {
+                if let Some(entry) =
+                    suppress::entry_for_reply_rule(&catalog, work, recipient, &note)
+                {
                     let add = suppress::add(parts.queue.clone(), entry);
                     parts.lifecycle.spawn(add);
                 }
@@ -74,7 +76,12 @@ impl Ruling {
 
 impl Worker {
     /// Applies the rules to the refusals of a transaction.
-    pub(super) fn heed(&mut self, work: &Work, outcome: &Outcome, hop: &Hop) -> Option<Ruling> {
+    pub(super) fn apply_reply_rules(
+        &mut self,
+        work: &DeliveryItem,
+        outcome: &Outcome,
+        hop: &Hop,
+    ) -> Option<VerdictOverrides> {
         let each = work.handout.recipients.iter().zip(&outcome.recipients);
         let mut refused = each
             .filter(|(_, one)| one.verdict != Verdict::Delivered && !one.ambiguous)
@@ -86,22 +93,24 @@ impl Worker {
         let names = self.parts.limits.rules().pacing.echoed_names(names);
         let mut ruling = Vec::new();
         // A host that took the message for somebody has no quarrel with the pace.
-        let mut is_heeded = attempt::is_taken(outcome);
+        let mut throttle_handled = attempt::any_accepted(outcome);
         for (recipient, refusal) in refused {
             let Some(reply) = &refusal.reply else {
                 continue;
             };
-            let Some(rule) = self.rule(&names, reply.code, reply.enhanced, &reply.text) else {
+            let Some(rule) = self.matching_rule(&names, reply.code, reply.enhanced, &reply.text)
+            else {
                 continue;
             };
-            if !is_heeded {
+            if !throttle_handled {
                 let text = format!(
                     "{} {}",
                     reply.code,
-                    attempt::as_said(Some(reply), &reply.text)
+                    attempt::with_enhanced_code(Some(reply), &reply.text)
                 );
-                let said = (work.tenant(), &*recipient.address);
-                is_heeded = !matches!(self.signal(&rule, said, &text), Heeded::No);
+                let subject = (work.tenant(), &*recipient.address);
+                throttle_handled =
+                    !matches!(self.signal(&rule, subject, &text), ThrottleEffect::No);
             }
             let is_about_one = refusal.stage == Stage::Rcpt || outcome.recipients.len() == 1;
             match rule.action {
@@ -117,29 +126,32 @@ impl Worker {
                 _ => {}
             }
         }
-        Some(Ruling(ruling))
+        Some(VerdictOverrides(ruling))
     }
 
     /// The same where no session came about. Nobody's mail was offered.
-    pub(super) fn heed_refusal(&mut self, failure: &v1::RecipientResult) -> Heeded {
+    pub(super) fn apply_session_reply_rules(
+        &mut self,
+        failure: &v1::RecipientResult,
+    ) -> ThrottleEffect {
         let (code, enhanced) = (failure.code as u16, EnhancedCode::parse(&failure.enhanced));
         let host = [&*failure.remote_host];
         let names = self.parts.limits.rules().pacing.echoed_names(host);
         // A refused login is known without a connection, and says nothing of the pace.
         let rule = self
-            .rule(&names, code, enhanced, &failure.text)
+            .matching_rule(&names, code, enhanced, &failure.text)
             .filter(|_| !failure.never_reached);
         match rule {
             Some(rule) => self.signal(&rule, ("", ""), &format!("{code} {}", failure.text)),
-            None => Heeded::No,
+            None => ThrottleEffect::No,
         }
     }
 
     /// One item goes back with the refusal, so that a person sees it. The others wait for the pause.
-    pub(super) fn fail_slowed(&mut self, failure: &v1::RecipientResult) {
-        let carried = self.carry.take().map(|(work, _)| work);
+    pub(super) fn defer_throttled(&mut self, failure: &v1::RecipientResult) {
+        let carried = self.reconnect_item.take().map(|(work, _)| work);
         if let Some(work) = carried.or_else(|| self.next_hop.pop()) {
-            let results = work.all(&v1::RecipientResult {
+            let results = work.results_for_all(&v1::RecipientResult {
                 never_reached: true,
                 ..failure.clone()
             });
@@ -148,13 +160,13 @@ impl Worker {
     }
 
     /// The item met a request for patience. It is tried again as soon as the provider takes mail.
-    pub(super) fn follow_when_taken(&self, work: &Work) {
+    pub(super) fn retry_when_accepting(&self, work: &DeliveryItem) {
         if work.handout.attempts < EARLY_ATTEMPTS_MAX {
-            self.next_hop.hold(work);
+            self.next_hop.track_unattempted(work);
         }
     }
 
-    fn rule(
+    fn matching_rule(
         &self,
         names: &EchoedNames,
         code: u16,
@@ -182,10 +194,10 @@ impl Worker {
         rule: &ReplyRule,
         (tenant, recipient): (&str, &str),
         reply: &str,
-    ) -> Heeded {
+    ) -> ThrottleEffect {
         let via = &self.next_hop.via;
         let (kind, tenant) = match rule.action {
-            _ if !via.is_one_receiver() => return Heeded::No,
+            _ if !via.is_one_receiver() => return ThrottleEffect::No,
             ReplyAction::SlowDown => (v1::SignalKind::SlowDown, ""),
             ReplyAction::PauseProvider => (v1::SignalKind::Pause, ""),
             ReplyAction::PauseSender if !tenant.is_empty() => (v1::SignalKind::Pause, tenant),
@@ -193,18 +205,18 @@ impl Worker {
             ReplyAction::FewerConnections if via.provider().is_some() => {
                 (v1::SignalKind::FewerConnections, "")
             }
-            _ => return Heeded::No,
+            _ => return ThrottleEffect::No,
         };
         // Other tenants see it in `queue list`.
         let reply = mail::AddressDetail::Domain
-            .of_reply(reply, recipient)
+            .redact_reply(reply, recipient)
             .replace('\n', " ");
         let (provider, is_crowded) = (
             &self.next_hop.provider,
             kind == v1::SignalKind::FewerConnections,
         );
-        if self.next_hop.complains(now()) {
-            let reply = self.parts.configured.log_addresses().of(&reply);
+        if self.next_hop.should_log_setup_rejection(now()) {
+            let reply = self.parts.configured.log_addresses().redact(&reply);
             tracing::warn!(provider = provider.name(), rule = %rule.name, tenant, %reply,
                 "the provider asks for patience; `postroad why` shows what holds its mail back");
         }
@@ -218,15 +230,15 @@ impl Worker {
                 pacing::millis(rule.pause)
             },
             rule: rule.name.to_string(),
-            reply: reply[..reply.floor_char_boundary(REPLY_OCTETS_MAX)].to_owned(),
-            accepted: provider.accepted_lately(now()),
+            reply: reply[..reply.floor_char_boundary(REPLY_BYTES_MAX)].to_owned(),
+            accepted: provider.recently_accepted(now()),
         };
         self.parts.limits.signal(signal, now());
-        self.is_slowed = !is_crowded;
+        self.is_throttled = !is_crowded;
         if is_crowded {
-            Heeded::Crowded
+            ThrottleEffect::TooManyConnections
         } else {
-            Heeded::Slowed
+            ThrottleEffect::Throttled
         }
     }
 }

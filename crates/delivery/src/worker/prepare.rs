@@ -2,20 +2,20 @@
 
 use bytes::Bytes;
 use mail::ReversePath;
-use mime::Takes;
+use mime::NextHopSupport;
 use proto::v1;
 use smtp::client::Transaction;
 
 use super::Worker;
-use crate::attempt::{At, Work};
+use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::body::Body;
 use crate::connection::Connection;
-use crate::form::Form;
+use crate::form::MessageForm;
 use crate::header_edit::{Editor, HeaderEdit};
 use crate::{dkim, guard, null_sender, reach};
 
 /// One transaction's worth.
-pub(super) struct Prepared {
+pub(super) struct PreparedTransaction {
     pub(super) transaction: Transaction,
     /// Fields that go before the message, if there are any.
     pub(super) fields: Option<Bytes>,
@@ -34,11 +34,11 @@ impl Worker {
     pub(super) async fn prepare(
         &self,
         connection: &Connection,
-        work: &Work,
-    ) -> Result<Prepared, v1::RecipientResult> {
+        work: &DeliveryItem,
+    ) -> Result<PreparedTransaction, v1::RecipientResult> {
         let hold = |enhanced: &str, text: &str| v1::RecipientResult {
             never_reached: true,
-            ..At::default().deferred(enhanced, text)
+            ..AttemptInfo::default().deferred(enhanced, text)
         };
         let unread = |text: String| hold("4.3.0", &text);
         let catalog = self
@@ -59,7 +59,7 @@ impl Worker {
             let text = "delivery.catch has changed; the next attempt goes to the inbox";
             return Err(hold("4.3.5", text));
         };
-        let edit = HeaderEdit::of(hop);
+        let edit = HeaderEdit::for_hop(hop);
         let (signatures, configured) = (&self.parts.signatures, &self.parts.configured);
         let signed = signatures
             .sign(queue, configured, work, &edit, &hop.rewrites)
@@ -69,23 +69,23 @@ impl Worker {
             return Err(hold("4.3.5", "dkim key missing"));
         }
         let mut transaction = work.transaction(hop).map_err(|text| {
-            let shown = self.parts.configured.log_addresses().of(&text);
+            let shown = self.parts.configured.log_addresses().redact(&text);
             tracing::error!(item = %work.item, text = %shown, "the queue's item cannot be sent; look at it with `postroad queue show`");
-            At::default().deferred("4.3.0", &text)
+            AttemptInfo::default().deferred("4.3.0", &text)
         })?;
         let form = match signed.fields.is_empty() {
             false => signed.form,
             true => {
-                let offered = connection.offered();
-                let takes = Takes {
+                let offered = connection.extensions();
+                let takes = NextHopSupport {
                     eight_bit: offered.eight_bit,
                     utf8_header: offered.smtputf8,
                 };
-                let form = Form::for_one(queue, work, takes).await;
+                let form = MessageForm::for_next_hop(queue, work, takes).await;
                 form.map_err(unread)?
             }
         };
-        form.declare(&mut transaction);
+        form.update_transaction(&mut transaction);
         fields.extend(Vec::from(signed.fields));
         let was_null = transaction.envelope.return_path.mailbox().is_none();
         if let Some(address) = &hop.sender {
@@ -128,7 +128,7 @@ impl Worker {
             }
         }
         transaction.size += fields.len() as u64;
-        Ok(Prepared {
+        Ok(PreparedTransaction {
             transaction,
             has_substitute,
             fields: (!fields.is_empty()).then(|| fields.into()),

@@ -7,36 +7,40 @@ use proto::v1;
 use smtp::client::{Outcome, Verdict};
 
 use super::Worker;
-use crate::attempt::{At, Work};
+use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::route::Hop;
 
 /// Why mail waits. RFC 3463 X.4.5: mail system congestion.
-fn used_up(text: &str) -> v1::RecipientResult {
+fn quota_deferral(text: &str) -> v1::RecipientResult {
     v1::RecipientResult {
         never_reached: true,
-        ..At::default().deferred("4.4.5", text)
+        ..AttemptInfo::default().deferred("4.4.5", text)
     }
 }
 
 impl Worker {
     /// The host takes nobody more of us today, as far as is known.
-    pub(super) fn is_used_up(&self, hop: &Hop) -> Option<v1::RecipientResult> {
+    pub(super) fn quota_exhausted(&self, hop: &Hop) -> Option<v1::RecipientResult> {
         let pause = self.parts.quotas.closed(hop.quota.as_ref()?)?;
-        Some(used_up(&pause.text))
+        Some(quota_deferral(&pause.text))
     }
 
     /// That holds for all hosts: for so long none takes mail.
-    pub(super) fn all_used_up(&self, hops: &[Hop]) -> Option<Pause> {
+    pub(super) fn all_quotas_exhausted(&self, hops: &[Hop]) -> Option<Pause> {
         let closed = |hop: &Hop| self.parts.quotas.closed(hop.quota.as_ref()?);
         let closed: Option<Vec<Pause>> = hops.iter().map(closed).collect();
-        closed?.into_iter().min_by_key(|pause| pause.time)
+        closed?.into_iter().min_by_key(|pause| pause.duration)
     }
 
     /// Counts the next transaction's recipients against the host's daily limit; gives how many.
     /// Those beyond the limit wait. `None`: that is all of them, and the item is another host's,
     /// or waits.
-    pub(super) async fn admit(&mut self, hop: &Hop, mut work: Work) -> Option<(Work, u32)> {
+    pub(super) async fn charge_quota(
+        &mut self,
+        hop: &Hop,
+        mut work: DeliveryItem,
+    ) -> Option<(DeliveryItem, u32)> {
         let Some(quota) = &hop.quota else {
             return Some((work, 0));
         };
@@ -50,40 +54,40 @@ impl Worker {
         if granted == wanted {
             return Some((work, granted));
         }
-        let why = self.parts.quotas.closed(quota);
-        let why = why.map(|pause| pause.text);
-        let why = why.as_deref().unwrap_or(
+        let reason = self.parts.quotas.closed(quota);
+        let reason = reason.map(|pause| pause.text);
+        let reason = reason.as_deref().unwrap_or(
             "the smart host takes a limited number of recipients a day (limits.recipientsPerDay), and few are left",
         );
-        let results = work.all(&used_up(why));
+        let results = work.results_for_all(&quota_deferral(reason));
         if granted > 0 {
             let first = recipients.iter().take(granted as usize);
             let first: HashSet<u32> = first.map(|one| one.recipient).collect();
-            work.keep(&first, &results);
+            work.retain_pending(&first, &results);
             return Some((work, granted));
         }
         if work.is_delivered_in_part() {
             self.end_attempt(work, results, None);
         } else {
             self.parts.outcomes.leased().requeue(work.item);
-            self.carry = Some((work, results));
+            self.reconnect_item = Some((work, results));
         }
         None
     }
 
     /// What the host did not take is left for others.
-    pub(super) fn give_back(&self, hop: &Hop, admitted: u32, outcome: Option<&Outcome>) {
+    pub(super) fn refund_quota(&self, hop: &Hop, admitted: u32, outcome: Option<&Outcome>) {
         let Some(quota) = &hop.quota else { return };
         let all = outcome.into_iter().flat_map(|outcome| &outcome.recipients);
         let may_have_it = all.filter(|one| one.verdict == Verdict::Delivered || one.ambiguous);
         let taken = u32::try_from(may_have_it.count()).unwrap_or(u32::MAX);
         let quotas = &self.parts.quotas;
-        quotas.give_back(quota, admitted.saturating_sub(taken));
+        quotas.refund(quota, admitted.saturating_sub(taken));
     }
 
     /// No host takes mail before this time: what waits goes back to the queue.
-    pub(super) fn close(&mut self, pause: Pause) {
-        self.next_hop.close(&pause, now());
-        self.fail(&used_up(&pause.text), true, Some(pause));
+    pub(super) fn back_off_for_quota(&mut self, pause: Pause) {
+        self.next_hop.start_backoff(&pause, now());
+        self.fail(&quota_deferral(&pause.text), true, Some(pause));
     }
 }

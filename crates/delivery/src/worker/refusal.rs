@@ -2,58 +2,66 @@
 //! person must hear of them.
 
 use mail::Reply;
-use smtp::client::{About, Failure, Outcome};
+use smtp::client::{Failure, FailureScope, Outcome};
 
 use super::Worker;
-use crate::attempt::{self, Work};
+use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::route::Hop;
 
 impl Worker {
     /// The host answered a transaction.
-    pub(super) fn learn(&mut self, work: &Work, outcome: &Outcome, hop: &Hop) {
-        let said = work.handout.recipients.iter().zip(&outcome.recipients);
-        let said = said.filter(|(_, said)| said.reply.is_some());
-        let (of_us, of_mail): (Vec<_>, Vec<_>) = said.partition(|(_, r)| r.about == About::Setup);
-        if let Some((to, refused)) = of_us.first() {
-            self.complain(hop, refused.reply.as_ref(), &refused.text, &to.address);
+    pub(super) fn record_replies(&mut self, work: &DeliveryItem, outcome: &Outcome, hop: &Hop) {
+        let replies = work.handout.recipients.iter().zip(&outcome.recipients);
+        let replies = replies.filter(|(_, replies)| replies.reply.is_some());
+        let (about_setup, about_message): (Vec<_>, Vec<_>) =
+            replies.partition(|(_, r)| r.scope == FailureScope::Setup);
+        if let Some((to, refused)) = about_setup.first() {
+            self.log_setup_rejection(hop, refused.reply.as_ref(), &refused.text, &to.address);
         }
-        (self.refused, self.judged) = (!of_us.is_empty(), !of_mail.is_empty());
-        if self.judged && !self.is_slowed {
-            if self.next_hop.succeeded(attempt::is_taken(outcome), now()) {
+        (self.setup_rejected, self.message_judged) =
+            (!about_setup.is_empty(), !about_message.is_empty());
+        if self.message_judged && !self.is_throttled {
+            if self
+                .next_hop
+                .record_transaction(attempt::any_accepted(outcome), now())
+            {
                 self.parts.connections.start(&self.next_hop);
             }
-            self.parts.notices.retry(self.next_hop.release());
+            self.parts
+                .notices
+                .retry(self.next_hop.take_retries_after_success());
         }
     }
 
     /// No session came about.
-    pub(super) fn learn_from(&self, failure: &Failure, hop: &Hop) {
-        if failure.about == About::Setup {
-            self.complain(hop, failure.reply.as_ref(), &failure.text, "");
+    pub(super) fn record_session_failure(&self, failure: &Failure, hop: &Hop) {
+        if failure.scope == FailureScope::Setup {
+            self.log_setup_rejection(hop, failure.reply.as_ref(), &failure.text, "");
         }
     }
 
     /// Every host refused this relay with mail of that tenant to that destination. One tenant's mistake stops nobody else's mail; where
     /// several meet it, or nobody else has any, the rest need not ask.
-    pub(super) fn hold_back(&mut self, (tenant, destination): (String, String)) {
-        let pause = (self.next_hop).refused((&tenant, &destination), now(), rand::random());
+    pub(super) fn handle_setup_rejection(&mut self, (tenant, destination): (String, String)) {
+        let pause =
+            (self.next_hop).record_setup_rejection((&tenant, &destination), now(), rand::random());
         if let Some((pause, is_whole)) = pause {
             self.parts
                 .dispatcher
-                .say_busy(&self.next_hop, &destination, &pause);
+                .report_backoff(&self.next_hop, &destination, &pause);
             if is_whole {
-                self.hand_back(&pause);
+                self.back_off_and_release(&pause);
             }
         }
     }
 
     /// `to`: whose mail it was said of.
-    fn complain(&self, hop: &Hop, reply: Option<&Reply>, text: &str, to: &str) {
+    fn log_setup_rejection(&self, hop: &Hop, reply: Option<&Reply>, text: &str, to: &str) {
         let code = reply.map_or(0, |reply| reply.code);
         metrics::counter!("postroad_setup_refusals_total", "code" => code.to_string()).increment(1);
-        if self.next_hop.complains(now()) {
-            let text = self.parts.configured.log_addresses().of_reply(text, to);
+        if self.next_hop.should_log_setup_rejection(now()) {
+            let text = self.parts.configured.log_addresses().redact_reply(text, to);
             tracing::warn!(
                 host = hop.host,
                 address = %hop.address,

@@ -5,23 +5,23 @@ use std::time::{Duration, Instant};
 use proto::v1::Verdict;
 
 use crate::support::remote::{Action, say};
-use crate::support::{World, eventually};
+use crate::support::{TestEnv, eventually};
 
 /// It was heard for as long as a host may take no octets, and all of that was kept.
 #[tokio::test]
-async fn a_host_that_floods_instead_of_reading_is_left_at_once() {
-    const PATIENCE: Duration = Duration::from_secs(15);
+async fn flooding_host_is_disconnected_quickly() {
+    const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
     // More than the sockets of both ends hold.
     const BODY_BYTES: usize = 16 << 20;
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let flood = |verb: &str, _| match verb {
         "CONTENT" => Action::Flood,
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.domain("d.test", flood).await;
     let mut config = world.config();
     if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = PATIENCE;
+        settings.reply_timeout = REPLY_TIMEOUT;
     }
     let node = world.node(config).await;
     let line = format!("{}\r\n", "x".repeat(70));
@@ -32,17 +32,17 @@ async fn a_host_that_floods_instead_of_reading_is_left_at_once() {
     let took = begun.elapsed();
     assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
     assert!(results[0].text.contains("has no end"), "{results:?}");
-    assert!(took < PATIENCE / 2, "{took:?}");
+    assert!(took < REPLY_TIMEOUT / 2, "{took:?}");
     assert_eq!(remote.count("CONTENT"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn nothing_waits_for_the_reply_to_quit() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let silent = |verb: &str, nth| match (verb, nth) {
         ("QUIT", 0) => Action::Hang,
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.domain("d.test", silent).await;
     let mut config = world.config();
@@ -60,17 +60,17 @@ async fn nothing_waits_for_the_reply_to_quit() {
         assert!(took < smtp::limits::QUIT_TIMEOUT / 2, "{number}: {took:?}");
         eventually("QUIT", || (remote.count("QUIT") > number).then_some(())).await;
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// Each item comes as the time of the connection that took the one before it ends, or nearly so.
 #[tokio::test]
-async fn an_item_that_comes_as_a_connection_ends_waits_for_nobody() {
+async fn item_arriving_at_idle_timeout_is_not_delayed() {
     const IDLE: Duration = Duration::from_millis(20);
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let silent = |verb: &str, _| match verb {
         "QUIT" => Action::Hang,
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     world.domain("d.test", silent).await;
     let mut config = world.config();
@@ -88,14 +88,14 @@ async fn an_item_that_comes_as_a_connection_ends_waits_for_nobody() {
         assert!(took < smtp::limits::QUIT_TIMEOUT / 2, "{number}: {took:?}");
         tokio::time::sleep(IDLE - Duration::from_millis(number % 10)).await;
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_that_offers_pipelining_and_cannot_do_it_gets_the_mail_one_by_one() {
-    let mut world = World::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Good).await;
-    remote.seen.lock().unwrap().forgets = true;
+async fn broken_pipelining_falls_back_to_single_commands() {
+    let mut world = TestEnv::new().await;
+    let remote = world.domain("d.test", |_, _| Action::Normal).await;
+    remote.seen.lock().unwrap().drops_pipelined = true;
     let node = world.node(world.config()).await;
     for name in ["a", "b"] {
         let id = world.queue.append("d.test", &[name], "x\r\n");
@@ -105,24 +105,24 @@ async fn a_host_that_offers_pipelining_and_cannot_do_it_gets_the_mail_one_by_one
     // The first one found out.
     assert_eq!(remote.count("CONNECT"), 2);
     assert_eq!(remote.taken().len(), 2);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// Its "503 nested MAIL command" returned the second message.
 #[tokio::test]
-async fn a_host_that_takes_one_message_over_each_connection_gets_all() {
-    deliver_one_each(1, 4, |_, _| Action::Good).await;
+async fn one_message_per_connection_host_gets_all_mail() {
+    deliver_one_each(1, 4, |_, _| Action::Normal).await;
 }
 
 /// It was doubted once, so that a message which one connection left to another was returned all the same.
 #[tokio::test]
-async fn a_message_that_two_connections_had_no_room_for_is_delivered_over_a_third() {
+async fn message_rejected_on_two_used_connections_is_retried() {
     let full = |verb: &str, nth: usize| match (verb, nth) {
         // Both bring a message at the same time.
         ("DOT", 0 | 1) => Action::Late(Duration::from_millis(100)),
         // The one that is refused the third message finds no other way in.
         ("CONNECT", 2 | 3) => say("421 4.7.0 too many connections"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     deliver_one_each(2, 3, full).await;
 }
@@ -132,9 +132,9 @@ async fn deliver_one_each(
     messages: usize,
     script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
 ) {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let remote = world.domain("d.test", script).await;
-    remote.seen.lock().unwrap().one_each = true;
+    remote.seen.lock().unwrap().one_message_per_connection = true;
     let mut config = world.config();
     config.idle = Duration::from_secs(10);
     if let Some(settings) = &mut config.settings {
@@ -148,5 +148,5 @@ async fn deliver_one_each(
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
     assert_eq!(remote.taken().len(), messages);
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use proto::v1::Verdict::{Deferred, Delivered, Failed};
 
 use crate::support::remote::{Action, Remote, say};
-use crate::support::{SOON, World, eventually, verdicts};
+use crate::support::{TEST_TIMEOUT, TestEnv, eventually, verdicts};
 
 const BODY: &str = "Subject: x\r\n\r\nx\r\n";
 const FIVE: [&str; 5] = ["a", "b", "c", "d", "e"];
 const IN_PAIRS: &str =
     "{host: one.test, port: PORT, tls: Opportunistic, limits: {recipientsPerMessage: 2}}";
 
-async fn world_with(smart_hosts: &str) -> World {
-    let mut world = World::new().await;
+async fn world_with(smart_hosts: &str) -> TestEnv {
+    let mut world = TestEnv::new().await;
     world.declare(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: out}}\n\
          spec: {{egress: {{smartHosts: [{smart_hosts}]}}}}\n"
@@ -42,36 +42,36 @@ async fn a_refused_batch_does_not_hold_up_the_next_ones() {
             if at == verb && nth < times {
                 say(reply)
             } else {
-                Action::Good
+                Action::Normal
             }
         };
         let remote = world.remote("one.test", script).await;
-        let node = world.node(world.patient_config()).await;
+        let node = world.node(world.long_timeout_config()).await;
         let id = world.queue.append("d.test", &FIVE, BODY);
         let results = world.queue.results(id, 0).await;
         let expected = [first, first, Delivered, Delivered, Delivered];
         assert_eq!(verdicts(&results), expected, "{reply}: {results:?}");
         assert_eq!(batches(&remote), ["ab", "cd", "e"][times.min(1)..]);
         assert_eq!(remote.count("EHLO"), 1, "{reply}");
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn a_refusal_of_the_account_holds_for_all_batches() {
+async fn account_rejection_applies_to_all_batches() {
     let mut world = world_with(IN_PAIRS).await;
     let script = |verb: &str, _: usize| match verb {
         "DOT" => say("550 5.4.5 Daily user sending limit exceeded"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.remote("one.test", script).await;
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     let id = world.queue.append("d.test", &FIVE, BODY);
     let results = world.queue.results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred; 5]);
     assert!(results.iter().all(|one| one.code == 550), "{results:?}");
     assert_eq!(remote.count("MAIL"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
@@ -81,30 +81,30 @@ async fn the_second_host_gets_every_deferred_batch() {
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("DOT", 1) => say("554 5.6.0 refused"),
         ("DOT", _) => say("451 4.3.0 try later"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     world.remote("one.test", script).await;
-    let second = world.remote("two.test", |_, _| Action::Good).await;
-    let node = world.node(world.patient_config()).await;
+    let second = world.remote("two.test", |_, _| Action::Normal).await;
+    let node = world.node(world.long_timeout_config()).await;
     let id = world.queue.append("d.test", &FIVE, BODY);
     let results = world.queue.results(id, 0).await;
     let expected = [Delivered, Delivered, Failed, Failed, Delivered];
     assert_eq!(verdicts(&results), expected, "{results:?}");
     assert_eq!(batches(&second), ["abe"]);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn each_recipient_counts_once_against_the_daily_limit() {
     let mut world = world_with(&IN_PAIRS.replace("2}", "2, recipientsPerDay: 3}")).await;
-    let remote = world.remote("one.test", |_, _| Action::Good).await;
-    let node = world.node(world.patient_config()).await;
+    let remote = world.remote("one.test", |_, _| Action::Normal).await;
+    let node = world.node(world.long_timeout_config()).await;
     let id = world.queue.append("d.test", &FIVE, BODY);
     let results = world.queue.results(id, 0).await;
     let expected = [Delivered, Delivered, Delivered, Deferred, Deferred];
     assert_eq!(verdicts(&results), expected, "{results:?}");
     assert_eq!(batches(&remote), ["ab", "c"]);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
@@ -112,12 +112,12 @@ async fn only_the_batch_in_flight_is_in_doubt_in_the_journal() {
     let mut world = world_with(IN_PAIRS).await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("DOT", 1) => Action::Hang,
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.remote("one.test", script).await;
-    let mut config = world.patient_config();
+    let mut config = world.long_timeout_config();
     let settings = config.settings.as_mut().unwrap();
-    (settings.final_reply_timeout, settings.drain) = (2 * SOON, Duration::from_millis(300));
+    (settings.final_reply_timeout, settings.drain) = (2 * TEST_TIMEOUT, Duration::from_millis(300));
     let node = world.node(config).await;
     let id = world.queue.append("d.test", &FIVE, BODY);
     eventually("the second dot", || {
@@ -125,7 +125,7 @@ async fn only_the_batch_in_flight_is_in_doubt_in_the_journal() {
     })
     .await;
     // It settles what the journal has.
-    node.leave().await;
+    node.shut_down().await;
     let results = world.queue.results(id, 0).await;
     let expected = [Delivered, Delivered, Deferred, Deferred, Deferred];
     assert_eq!(verdicts(&results), expected, "{results:?}");
@@ -138,14 +138,14 @@ async fn a_batch_in_doubt_ends_the_attempt() {
     let mut world = world_with(IN_PAIRS).await;
     let script = |verb: &str, _: usize| match verb {
         "DOT" => say("354 go on"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.remote("one.test", script).await;
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     let id = world.queue.append("d.test", &FIVE, BODY);
     let results = world.queue.results(id, 0).await;
     let in_doubt: Vec<bool> = results.iter().map(|one| one.ambiguous).collect();
     assert_eq!(in_doubt, [true, true, false, false, false], "{results:?}");
     assert_eq!(remote.count("MAIL"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }

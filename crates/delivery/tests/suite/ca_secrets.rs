@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use crate::support::policies::Expected::{Secured, Waits};
-use crate::support::policies::Protected;
+use crate::support::policies::TlsPolicyEnv;
 
 #[tokio::test]
-async fn mail_waits_without_a_connection_while_the_ca_secret_of_its_target_is_missing() {
-    let mut all = Protected::new().await;
+async fn missing_target_ca_secret_defers_without_connecting() {
+    let mut all = TlsPolicyEnv::new().await;
     all.world.declare(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
          spec: {domain: shop.test, inbound: {targets: \
@@ -19,12 +19,12 @@ async fn mail_waits_without_a_connection_while_the_ca_secret_of_its_target_is_mi
     let expected = Waits("4.3.5", &["default/company is missing", "caSecretName"]);
     expected.check("missing", &all.send("shop.test").await, &host);
     assert_eq!(host.count("EHLO"), 0);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn mail_that_checks_no_certificate_does_not_wait_for_the_ca_secret_of_the_pool() {
-    let mut all = Protected::new().await;
+async fn unverified_tls_does_not_need_pool_ca_secret() {
+    let mut all = TlsPolicyEnv::new().await;
     let mut hosts = Vec::new();
     for domain in ["plain.test", "strict.test"] {
         let name = format!("mx.{domain}");
@@ -41,12 +41,12 @@ async fn mail_that_checks_no_certificate_does_not_wait_for_the_ca_secret_of_the_
     sent.check("plain", &all.send("plain.test").await, &hosts[0]);
     let waits = Waits("4.3.5", &["mail/company is missing"]);
     waits.check("strict", &all.send("strict.test").await, &hosts[1]);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn an_mta_sts_exception_relaxes_the_policy_of_that_domain_only() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     let chain = all.ca.expired("mx.partner.test");
     let host = all.host("mx.partner.test", Some(&chain)).await;
     for domain in ["partner.test", "sub.partner.test"] {
@@ -61,5 +61,5 @@ async fn an_mta_sts_exception_relaxes_the_policy_of_that_domain_only() {
     waits.check("enforced", &all.send("sub.partner.test").await, &host);
     let sent = Secured("MTA-STS testing would fail: certificate not valid");
     sent.check("relaxed", &all.send("partner.test").await, &host);
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -2,25 +2,25 @@
 
 use proto::v1::Verdict;
 
-use crate::support::World;
+use crate::support::TestEnv;
 use crate::support::remote::{Action, Remote, say};
 
 const BODY: &str = "Subject: x\r\n\r\n.\r\n..body\r\n";
 
 /// `a.test` announces CHUNKING, and does this at each BDAT.
-async fn announcing(world: &mut World, at_bdat: Action) -> Remote {
+async fn chunking_host(world: &mut TestEnv, at_bdat: Action) -> Remote {
     let script = move |verb: &str, _| match verb {
         "EHLO" => say("250-remote.test\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 8BITMIME"),
         "BDAT" => at_bdat.clone(),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     world.domain("a.test", script).await
 }
 
 #[tokio::test]
 async fn content_goes_with_bdat_where_that_is_announced() {
-    let mut world = World::new().await;
-    let remote = announcing(&mut world, Action::Good).await;
+    let mut world = TestEnv::new().await;
+    let remote = chunking_host(&mut world, Action::Normal).await;
     let node = world.node(world.config()).await;
     let large = format!("{BODY}{}", ".123456789\r\n".repeat(200_000));
     for body in [BODY.to_owned(), large] {
@@ -32,13 +32,13 @@ async fn content_goes_with_bdat_where_that_is_announced() {
         assert!(remote.taken().last().unwrap().body == body.as_bytes());
     }
     assert_eq!(remote.count("DATA"), 0);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_that_does_not_know_bdat_gets_data_in_the_same_attempt() {
-    let mut world = World::new().await;
-    let remote = announcing(&mut world, say("502 5.5.1 unknown command")).await;
+async fn rejected_bdat_falls_back_to_data_in_same_attempt() {
+    let mut world = TestEnv::new().await;
+    let remote = chunking_host(&mut world, say("502 5.5.1 unknown command")).await;
     let node = world.node(world.config()).await;
     for _ in 0..2 {
         let id = world.queue.append("a.test", &["a"], BODY);
@@ -53,13 +53,13 @@ async fn a_host_that_does_not_know_bdat_gets_data_in_the_same_attempt() {
         ),
         (1, 2, 2)
     );
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_that_falls_silent_at_bdat_gets_data_at_the_next_attempt() {
-    let mut world = World::new().await;
-    let remote = announcing(&mut world, Action::Hang).await;
+async fn bdat_timeout_falls_back_to_data_on_next_attempt() {
+    let mut world = TestEnv::new().await;
+    let remote = chunking_host(&mut world, Action::Hang).await;
     let node = world.node(world.config()).await;
     let id = world.queue.append("a.test", &["a"], BODY);
     let results = world.queue.results(id, 0).await;
@@ -70,13 +70,13 @@ async fn a_host_that_falls_silent_at_bdat_gets_data_at_the_next_attempt() {
         Verdict::Delivered
     );
     assert_eq!((remote.count("BDAT"), remote.count("DATA")), (1, 1));
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_refusal_of_the_message_is_final_with_bdat_too() {
-    let mut world = World::new().await;
-    let remote = announcing(&mut world, say("554 5.6.0 malformed content")).await;
+    let mut world = TestEnv::new().await;
+    let remote = chunking_host(&mut world, say("554 5.6.0 malformed content")).await;
     let node = world.node(world.config()).await;
     let id = world.queue.append("a.test", &["a"], BODY);
     assert_eq!(
@@ -84,5 +84,5 @@ async fn a_refusal_of_the_message_is_final_with_bdat_too() {
         Verdict::Failed
     );
     assert_eq!(remote.count("DATA"), 0);
-    node.leave().await;
+    node.shut_down().await;
 }

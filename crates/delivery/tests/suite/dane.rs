@@ -6,14 +6,14 @@ use resource::Dane;
 
 use crate::support::chains::{Ca, Chain};
 use crate::support::policies::Expected::{self, Clear, Secured, Waits};
-use crate::support::policies::Protected;
+use crate::support::policies::TlsPolicyEnv;
 
 const FORBIDS: &str = "DANE forbids delivery to";
 const MATCHED: Expected = Secured("certificate checked, DANE");
 const NO_MATCH: Expected = Waits("4.7.5", &[FORBIDS, "matches none of its TLSA records"]);
 
 /// A domain with one host. Names below `signed.test` are signed, and those below `plain.test` are not.
-pub struct Situation {
+pub struct DaneCase {
     pub domain: String,
     pub host: String,
     /// `None`: the host offers no STARTTLS.
@@ -23,12 +23,12 @@ pub struct Situation {
     pub expected: Expected,
 }
 
-pub fn situations() -> Vec<Situation> {
+pub fn dane_cases() -> Vec<DaneCase> {
     // No node knows this CA.
     let ca = Ca::new("private");
     let host = |label: &str| format!("mx-{label}.signed.test");
     let own = |label: &str| ca.issue(&host(label));
-    let with = |label: &str, chain: Chain, (usage, selector, matching), expected| Situation {
+    let with = |label: &str, chain: Chain, (usage, selector, matching), expected| DaneCase {
         domain: format!("{label}.signed.test"),
         host: host(label),
         records: Some(vec![chain.tlsa(usage, selector, matching)]),
@@ -36,11 +36,11 @@ pub fn situations() -> Vec<Situation> {
         expected,
     };
     let other = Ca::new("other").issue("else.test");
-    let naming = |records: &[Tlsa], situation| Situation {
+    let naming = |records: &[Tlsa], situation| DaneCase {
         records: Some(records.to_vec()),
         ..situation
     };
-    let in_clear = |situation| Situation {
+    let in_clear = |situation| DaneCase {
         chain: None,
         ..situation
     };
@@ -59,13 +59,13 @@ pub fn situations() -> Vec<Situation> {
         ),
         with(
             "ee-copy",
-            own("ee-copy").copied(),
+            own("ee-copy").with_wrong_key(),
             ee,
             Waits("4.7.5", &[FORBIDS]),
         ),
         with(
             "ee-copy12",
-            own("ee-copy12").copied().over_tls12(),
+            own("ee-copy12").with_wrong_key().over_tls12(),
             ee,
             Waits("4.7.5", &[FORBIDS]),
         ),
@@ -111,7 +111,7 @@ pub fn situations() -> Vec<Situation> {
             &[],
             with("absent", own("absent"), ee, Clear("taken")),
         )),
-        Situation {
+        DaneCase {
             records: None,
             ..with(
                 "bogus",
@@ -120,24 +120,24 @@ pub fn situations() -> Vec<Situation> {
                 Waits("4.7.5", &[FORBIDS, "TLSA records fails"]),
             )
         },
-        Situation {
+        DaneCase {
             host: "mx-host.plain.test".into(),
             ..in_clear(with("host", own("host"), ee, Clear("taken")))
         },
-        Situation {
+        DaneCase {
             domain: "domain.plain.test".into(),
             ..in_clear(with("domain", own("domain"), ee, Clear("taken")))
         },
     ]
 }
 
-pub fn trusting(all: &Protected) -> Config {
+pub fn dane_config(all: &TlsPolicyEnv) -> Config {
     let mut config = all.config();
     config.settings.as_mut().unwrap().dane = Dane::TrustResolver;
     config
 }
 
-fn set_tlsa(all: &Protected, host: &str, records: Option<Vec<Tlsa>>) {
+fn set_tlsa(all: &TlsPolicyEnv, host: &str, records: Option<Vec<Tlsa>>) {
     let answer = match records {
         None => Answer::TempFail("SERVFAIL".into()),
         Some(records) if records.is_empty() => Answer::NoDomain,
@@ -147,8 +147,8 @@ fn set_tlsa(all: &Protected, host: &str, records: Option<Vec<Tlsa>>) {
     all.world.dns.set_tlsa(&name, answer);
 }
 
-async fn signed() -> Protected {
-    let all = Protected::new().await;
+async fn signed() -> TlsPolicyEnv {
+    let all = TlsPolicyEnv::new().await;
     all.world.dns.set_secure("signed.test", true);
     all
 }
@@ -156,29 +156,29 @@ async fn signed() -> Protected {
 #[tokio::test]
 async fn signed_records_and_the_certificate_decide() {
     let mut all = signed().await;
-    let node = all.world.node(trusting(&all)).await;
-    for one in situations() {
+    let node = all.world.node(dane_config(&all)).await;
+    for one in dane_cases() {
         all.world.mx(&one.domain, &[(10, &one.host)]);
         set_tlsa(&all, &one.host, one.records);
         let remote = all.host(&one.host, one.chain.as_ref()).await;
         one.expected
             .check(&one.domain, &all.send(&one.domain).await, &remote);
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn without_trust_in_the_resolver_no_record_counts() {
+async fn tlsa_is_ignored_when_dane_is_disabled() {
     let mut all = signed().await;
     set_tlsa(&all, "a.signed.test", None);
     let remote = all.host("a.signed.test", None).await;
     let node = all.world.node(all.config()).await;
     Clear("taken").check("disabled", &all.send("a.signed.test").await, &remote);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_whose_records_cannot_be_had_is_passed_over() {
+async fn host_with_failed_tlsa_lookup_is_skipped() {
     let mut all = signed().await;
     all.world.mx(
         "signed.test",
@@ -189,16 +189,16 @@ async fn a_host_whose_records_cannot_be_had_is_passed_over() {
     set_tlsa(&all, "two.signed.test", Some(vec![chain.tlsa(3, 1, 1)]));
     let one = all.host("one.signed.test", Some(&chain)).await;
     let two = all.host("two.signed.test", Some(&chain)).await;
-    let node = all.world.node(trusting(&all)).await;
+    let node = all.world.node(dane_config(&all)).await;
     MATCHED.check("second", &all.send("signed.test").await, &two);
     assert_eq!(one.count("CONNECT"), 0);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn dane_goes_before_mta_sts() {
+async fn dane_takes_precedence_over_mta_sts() {
     let mut all = signed().await;
-    let node = all.world.node(trusting(&all)).await;
+    let node = all.world.node(dane_config(&all)).await;
     let other = Ca::new("private").issue("else.test");
     // Neither domain has MX records. This one meets its MTA-STS policy and not its TLSA record.
     let chain = all.ca.issue("a.signed.test");
@@ -213,20 +213,20 @@ async fn dane_goes_before_mta_sts() {
     set_tlsa(&all, "b.signed.test", Some(vec![other.tlsa(3, 1, 1)]));
     let remote = all.host("b.signed.test", Some(&other)).await;
     MATCHED.check("b", &all.send("b.signed.test").await, &remote);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_connection_for_an_unsigned_domain_carries_no_mail_of_a_signed_one() {
+async fn signed_and_unsigned_domains_share_no_connection() {
     let mut all = signed().await;
     let other = all.ca.issue("else.test");
     set_tlsa(&all, "mx.signed.test", Some(vec![other.tlsa(3, 1, 1)]));
     let remote = all.host("mx.signed.test", None).await;
     all.world.mx("plain.test", &[(10, "mx.signed.test")]);
     all.world.mx("signed.test", &[(10, "mx.signed.test")]);
-    let node = all.world.node(trusting(&all)).await;
+    let node = all.world.node(dane_config(&all)).await;
     Clear("taken").check("plain", &all.send("plain.test").await, &remote);
     assert_eq!(all.send("signed.test").await.enhanced, "4.7.4");
     assert_eq!(remote.count("MAIL"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use dns::{MxAnswer, Resolver};
 use tokio::process::{Child, Command};
 
-use crate::dane::{Situation, situations, trusting};
-use crate::support::SOON;
-use crate::support::policies::{Expected, Protected};
+use crate::dane::{DaneCase, dane_cases, dane_config};
+use crate::support::TEST_TIMEOUT;
+use crate::support::policies::{Expected, TlsPolicyEnv};
 use crate::support::remote::Remote;
 
 /// `posttls-finger` asks only the name server of `/etc/resolv.conf`, which has no port.
@@ -20,7 +20,7 @@ const KNOT: &str = "127.0.53.2";
 const BOGUS: &str = "_tcp.mx-bogus.signed.test";
 
 /// The records of one zone.
-fn zone(name: &str, all: &[(Situation, Remote)], port: u16) -> String {
+fn zone(name: &str, all: &[(DaneCase, Remote)], port: u16) -> String {
     let mut text = format!(
         "$ORIGIN {name}.\n$TTL 60\n@ SOA ns hostmaster 1 3600 600 86400 60\n@ NS ns\nns A {KNOT}\n"
     );
@@ -63,7 +63,7 @@ async fn output(dir: &Path, program: &str, arguments: &[&str]) -> String {
 }
 
 /// Starts both servers, which end when they are dropped.
-async fn name_servers(dir: &Path, all: &[(Situation, Remote)], port: u16) -> [Child; 2] {
+async fn name_servers(dir: &Path, all: &[(DaneCase, Remote)], port: u16) -> [Child; 2] {
     let write = |name: &str, text: String| std::fs::write(dir.join(name), text).unwrap();
     let start = |program: &str, arguments: &[&str]| {
         let mut command = Command::new(program);
@@ -121,12 +121,12 @@ async fn name_servers(dir: &Path, all: &[(Situation, Remote)], port: u16) -> [Ch
         "compatibility_level = 3.6\nmyhostname = finger.test\ndnssec_probe =\n".into(),
     );
     let knot = start("knotd", &["-c", "knot.conf"]);
-    answered(SocketAddr::new(KNOT.parse().unwrap(), port)).await;
+    wait_for_name_server(SocketAddr::new(KNOT.parse().unwrap(), port)).await;
     [knot, start("unbound", &["-d", "-c", "unbound.conf"])]
 }
 
 /// Waits until a name server has the signed zone.
-async fn answered(server: SocketAddr) -> Resolver {
+async fn wait_for_name_server(server: SocketAddr) -> Resolver {
     let wait = async {
         loop {
             let resolver = Resolver::with_name_servers(&[server]).unwrap();
@@ -136,7 +136,7 @@ async fn answered(server: SocketAddr) -> Resolver {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(SOON, wait)
+    tokio::time::timeout(TEST_TIMEOUT, wait)
         .await
         .expect("the name server answers")
 }
@@ -144,16 +144,16 @@ async fn answered(server: SocketAddr) -> Resolver {
 #[tokio::test]
 #[ignore = "needs root, and the Debian packages knot, unbound and postfix"]
 async fn postfix_verifies_the_same_hosts() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     let mut hosts = Vec::new();
-    for one in situations() {
+    for one in dane_cases() {
         let remote = all.host(&one.host, one.chain.as_ref()).await;
         hosts.push((one, remote));
     }
     let (dir, port) = (tempfile::tempdir().unwrap(), all.world.port);
     let _servers = name_servers(dir.path(), &hosts, port).await;
-    all.world.resolver = answered(SocketAddr::new(UNBOUND.parse().unwrap(), 53)).await;
-    let node = all.world.node(trusting(&all)).await;
+    all.world.resolver = wait_for_name_server(SocketAddr::new(UNBOUND.parse().unwrap(), 53)).await;
+    let node = all.world.node(dane_config(&all)).await;
     for (one, remote) in &hosts {
         let result = all.send(&one.domain).await;
         one.expected.check(&one.domain, &result, remote);
@@ -161,19 +161,22 @@ async fn postfix_verifies_the_same_hosts() {
             "mount --bind resolv.conf /etc/resolv.conf && MAIL_CONFIG=$PWD posttls-finger -c -l dane -L summary {}:{port}",
             one.domain
         );
-        let said = output(dir.path(), "unshare", &["--mount", "sh", "-c", &script]).await;
+        let finger_output = output(dir.path(), "unshare", &["--mount", "sh", "-c", &script]).await;
         println!(
-            "{}: {} {} {}\n{said}",
+            "{}: {} {} {}\n{finger_output}",
             one.domain, result.tls, result.enhanced, result.text
         );
-        assert_eq!(said.contains("TLSA lookup error"), one.records.is_none());
+        assert_eq!(
+            finger_output.contains("TLSA lookup error"),
+            one.records.is_none()
+        );
         let is_verified = matches!(one.expected, Expected::Secured(end) if end.ends_with("DANE"));
         assert_eq!(
-            said.contains("Verified TLS connection"),
+            finger_output.contains("Verified TLS connection"),
             is_verified,
             "{}",
             one.domain
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -8,14 +8,14 @@ use delivery::{MissingKey, SigningKey, SigningKeys};
 use proto::v1::Verdict;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::World;
-use crate::support::log::Lines;
-use crate::support::remote::{Action, Taken, say};
+use crate::support::TestEnv;
+use crate::support::log::LogCapture;
+use crate::support::remote::{AcceptedMessage, Action, say};
 
 const FIELD: &[u8] = b"DKIM-Signature: ";
 
 fn good(_: &str, _: usize) -> Action {
-    Action::Good
+    Action::Normal
 }
 
 /// Keys of both algorithms for shop.example, a domain of the tenant of all messages here; of wait.example none, and mail waits.
@@ -29,14 +29,14 @@ fn keys() -> Arc<SigningKeys> {
         let key = SigningKey::from_pem(selector, &made.serialize_der()).unwrap();
         assert!(keys.add("default", "shop.example", key));
     }
-    keys.domain("default", "wait.example", MissingKey::Defer);
-    keys.domain("default", "send.example", MissingKey::SendUnsigned);
-    keys.domain("other", "other.example", MissingKey::Defer);
+    keys.add_domain("default", "wait.example", MissingKey::Defer);
+    keys.add_domain("default", "send.example", MissingKey::SendUnsigned);
+    keys.add_domain("other", "other.example", MissingKey::Defer);
     Arc::new(keys)
 }
 
 /// The fields in front of a message, and the rest.
-fn split(taken: &Taken) -> (Vec<&[u8]>, &[u8]) {
+fn split(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
     let mut rest = &taken.body[..];
     let mut fields = Vec::new();
     while rest.starts_with(FIELD) {
@@ -51,8 +51,8 @@ fn split(taken: &Taken) -> (Vec<&[u8]>, &[u8]) {
 }
 
 #[tokio::test]
-async fn signatures_stand_before_the_message_whose_octets_stay_as_they_are() {
-    let mut world = World::new().await;
+async fn signatures_are_prepended_without_changing_message() {
+    let mut world = TestEnv::new().await;
     world.keys = keys();
     let mut random = rand::rngs::SmallRng::seed_from_u64(7);
     let pieces = [
@@ -106,12 +106,12 @@ async fn signatures_stand_before_the_message_whose_octets_stay_as_they_are() {
             rest.escape_ascii().to_string()
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn only_the_tenants_own_domain_in_from_is_signed() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     world.keys = keys();
     let remote = world.domain("a.test", good).await;
     let unsigned = [
@@ -158,15 +158,15 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
             taken.body.escape_ascii()
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// Whoever wonders why a message has no signature finds the reason, once.
 #[tokio::test]
 async fn a_missing_signature_is_logged_with_its_reason() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     world.keys = keys();
-    let (lines, _log) = Lines::begin();
+    let (lines, _log) = LogCapture::begin();
     world.domain("a.test", good).await;
     let append = |from: &str, attempts, has_principal| {
         let text = format!("{from}Subject: x\r\n\r\nx\r\n");
@@ -188,12 +188,12 @@ async fn a_missing_signature_is_logged_with_its_reason() {
     for id in ids {
         world.queue.results(id, 0).await;
     }
-    node.leave().await;
+    node.shut_down().await;
     let log = lines.text();
-    let said = log
+    let unsigned_lines = log
         .lines()
         .filter(|line| line.contains("without a DKIM signature"));
-    assert_eq!(said.count(), 3, "{log}");
+    assert_eq!(unsigned_lines.count(), 3, "{log}");
     for (id, reason) in ids.iter().zip([
         "declares DKIM for the domain of its From field",
         "no DKIM key of the domain can sign",
@@ -205,8 +205,8 @@ async fn a_missing_signature_is_logged_with_its_reason() {
 }
 
 #[tokio::test]
-async fn without_a_key_mail_waits_where_it_must_not_go_unsigned() {
-    let mut world = World::new().await;
+async fn missing_key_defers_when_signing_is_required() {
+    let mut world = TestEnv::new().await;
     world.keys = keys();
     let remote = world.domain("a.test", good).await;
     let waits = world
@@ -223,31 +223,31 @@ async fn without_a_key_mail_waits_where_it_must_not_go_unsigned() {
     let results = world.queue.results(goes, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     assert_eq!(remote.taken().len(), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn the_declared_size_counts_the_signatures() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     world.keys = keys();
     let body = "From: a@shop.example\r\n\r\nx\r\n";
     let offer = format!("250-remote.test\r\n250 SIZE {}", body.len() + 10);
     let script = move |verb: &str, _: usize| match verb {
         "EHLO" => say(&offer),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     world.domain("a.test", script).await;
     let id = world.queue.append("a.test", &["b"], body);
     let node = world.node(world.config()).await;
     let results = world.queue.results(id, 0).await;
     assert_eq!(results[0].enhanced, "5.3.4", "{results:?}");
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// The relay's own name has a key by the domain above it; without a name, reports come from a domain of the tenant.
 #[tokio::test]
-async fn a_report_is_signed_for_the_domain_that_it_comes_from() {
-    let mut world = World::new().await;
+async fn dsn_is_signed_for_its_from_domain() {
+    let mut world = TestEnv::new().await;
     world.keys = keys();
     let remote = world.domain("a.test", good).await;
     let report = |from: &str, tenant: &'static str, is_report| {
@@ -280,13 +280,13 @@ async fn a_report_is_signed_for_the_domain_that_it_comes_from() {
         let names = |field: &&[u8]| field.windows(15).any(|w| w == b"d=shop.example;");
         assert!(fields.iter().all(names), "{}", taken.body.escape_ascii());
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// They went unsigned, though mail from the same domains is signed.
 #[tokio::test]
-async fn a_report_is_signed_with_the_keys_of_a_wildcard() {
-    let mut world = World::new().await;
+async fn dsn_is_signed_with_wildcard_keys() {
+    let mut world = TestEnv::new().await;
     let mut keys = SigningKeys::default();
     let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let key = SigningKey::from_pem("e1", &made.serialize_der()).unwrap();
@@ -308,7 +308,7 @@ async fn a_report_is_signed_with_the_keys_of_a_wildcard() {
         let names = fields[0].windows(15).any(|w| w == b"d=shop.example;");
         assert!(names, "{}", taken.body.escape_ascii());
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
@@ -322,7 +322,7 @@ spec: {egress: {smartHosts: [{host: one.test, port: PORT, tls: Opportunistic, pr
     let text = "From: a@shop.example\r\nDate: Thu, 1 Jan 2026 00:00:00 +0000\r\nMessage-ID: <1@shop.example>\r\nSubject: x\r\n\r\nx\r\n";
     let keys = keys();
     for (provider, is_signed, count) in [("AmazonSES", false, 1), ("SendGrid", true, 2)] {
-        let mut world = World::new().await;
+        let mut world = TestEnv::new().await;
         world.keys = keys.clone();
         world.declare(&pool.replace("PROVIDER", provider));
         let remote = world.remote("one.test", good).await;
@@ -342,13 +342,13 @@ spec: {egress: {smartHosts: [{host: one.test, port: PORT, tls: Opportunistic, pr
             let found = ["subject", "date", "message-id"].map(|name| names.contains(&name));
             assert_eq!(found, [true, is_signed, is_signed], "{field}");
         }
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
 async fn items_of_one_message_with_different_owners_share_no_signature() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     world.keys = keys();
     let remote = world.domain("a.test", good).await;
     let text = "From: a@shop.example\r\n\r\nx\r\n";
@@ -371,5 +371,5 @@ async fn items_of_one_message_with_different_owners_share_no_signature() {
         let is_own = taken.to == ["own@a.test"];
         assert_eq!(taken.body.starts_with(FIELD), is_own, "{:?}", taken.to);
     }
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -11,8 +11,8 @@ use mail_auth::common::verify::DomainKey;
 use mail_parser::{MessageParser, MimeHeaders};
 use proto::v1::Verdict;
 
-use crate::support::remote::{Action, Taken, say};
-use crate::support::{SOON, World};
+use crate::support::remote::{AcceptedMessage, Action, say};
+use crate::support::{TEST_TIMEOUT, TestEnv};
 
 /// What next hops offer, and whether that is 8BITMIME and SMTPUTF8.
 const OFFERS: [(&str, bool, bool); 3] = [
@@ -27,28 +27,28 @@ const OFFERS: [(&str, bool, bool); 3] = [
 const LINE_BYTES_MAX: usize = 998;
 
 /// A world whose mail from shop.example is signed, and the record of the key.
-async fn world() -> (World, DomainKey) {
+async fn world() -> (TestEnv, DomainKey) {
     let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let key = SigningKey::from_pem("e", &made.serialize_der()).unwrap();
     let mut keys = SigningKeys::default();
     assert!(keys.add("default", "shop.example", key));
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     world.keys = Arc::new(keys);
     let public = base64(made.public_key_raw());
     let record = format!("v=DKIM1; k=ed25519; p={public}");
     (world, DomainKey::parse(record.as_bytes()).unwrap())
 }
 
-pub fn base64(octets: &[u8]) -> String {
+pub fn base64(bytes: &[u8]) -> String {
     use ::base64::Engine;
-    ::base64::engine::general_purpose::STANDARD.encode(octets)
+    ::base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
 /// For next hops that answer in the end, however busy this machine is.
-fn patient(world: &World) -> delivery::Config {
+fn long_timeout_config(world: &TestEnv) -> delivery::Config {
     let mut config = world.config();
     if let Some(settings) = &mut config.settings {
-        (settings.reply_timeout, settings.final_reply_timeout) = (SOON, SOON);
+        (settings.reply_timeout, settings.final_reply_timeout) = (TEST_TIMEOUT, TEST_TIMEOUT);
     }
     config
 }
@@ -127,7 +127,7 @@ fn read(message: &[u8]) -> Vec<String> {
 }
 
 /// Checks our signature, which stands first, and gives the message behind it.
-pub async fn verified<'a>(taken: &'a Taken, key: &DomainKey) -> &'a [u8] {
+pub async fn verified<'a>(taken: &'a AcceptedMessage, key: &DomainKey) -> &'a [u8] {
     let message = AuthenticatedMessage::parse(&taken.body).unwrap();
     let signature = &message.dkim_headers[0].header;
     assert_eq!(signature.d, "shop.example");
@@ -152,7 +152,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
         let domain = format!("d{number}.test");
         let script = move |verb: &str, _: usize| match verb {
             "EHLO" => say(offer),
-            _ => Action::Good,
+            _ => Action::Normal,
         };
         let remote = world.domain(&domain, script).await;
         for from in ["shop.example", "else.example"] {
@@ -177,7 +177,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             }
         }
     }
-    let node = world.node(patient(&world)).await;
+    let node = world.node(long_timeout_config(&world)).await;
     for (remote, (eight_bit, utf8), id, from, name, text, sealed) in sent {
         let results = world.queue.results(id, 0).await;
         let case = format!("{name} from {from}, 8BITMIME {eight_bit}, SMTPUTF8 {utf8}");
@@ -187,7 +187,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             "{case}: {results:?}"
         );
         let marks = [format!("X-Mail: {name}\r\n"), format!("a@{from}")];
-        let is_it = |taken: &Taken| {
+        let is_it = |taken: &AcceptedMessage| {
             let text = String::from_utf8_lossy(&taken.body);
             marks.iter().all(|mark| text.contains(mark))
         };
@@ -220,7 +220,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             taken.mail
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// Nobody holds it as a whole, and it is signed as it is sent.
@@ -229,7 +229,7 @@ async fn forty_megabytes_are_converted_on_the_way() {
     let (mut world, key) = world().await;
     let remote = world.domain("a.test", |verb, _| match verb {
         "EHLO" => say(OFFERS[0].0),
-        _ => Action::Good,
+        _ => Action::Normal,
     });
     let remote = remote.await;
     let line = "Gr\u{f6}\u{df}e aus dem Norden, und noch viele Worte mehr".repeat(10) + "\r\n";
@@ -245,12 +245,12 @@ async fn forty_megabytes_are_converted_on_the_way() {
     );
     let ids = [text("shop.example", &body), ascii.clone()]
         .map(|text| world.queue.append("a.test", &["b"], text));
-    let node = world.node(patient(&world)).await;
+    let node = world.node(long_timeout_config(&world)).await;
     for id in ids {
         let results = world.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
-    node.leave().await;
+    node.shut_down().await;
     let (signed, plain): (Vec<_>, Vec<_>) = remote
         .taken()
         .into_iter()
@@ -270,7 +270,7 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
     let (mut world, _) = world().await;
     let remote = world.domain("a.test", |verb, _| match verb {
         "EHLO" => say(OFFERS[2].0),
-        _ => Action::Good,
+        _ => Action::Normal,
     });
     let remote = remote.await;
     let row = "a cell;".repeat(300) + "\r\n";
@@ -284,10 +284,10 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
          --b\r\nContent-Type: multipart/signed; boundary=s\r\n\r\n{signed}\r\n--b--\r\n"
     );
     let id = world.queue.append("a.test", &["b"], text.clone());
-    let node = world.node(patient(&world)).await;
+    let node = world.node(long_timeout_config(&world)).await;
     let results = world.queue.results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-    node.leave().await;
+    node.shut_down().await;
     let after = remote.taken().remove(0).body;
     assert!(read(&after) == read(text.as_bytes()), "a text was changed");
     let kept = memchr::memmem::find(&after, signed.as_bytes());
@@ -299,31 +299,31 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
 
 /// SMTPUTF8 does not help a reader of older character sets.
 #[tokio::test]
-async fn a_header_that_is_no_utf8_is_converted_for_every_next_hop() {
+async fn non_utf8_header_is_always_converted() {
     let (mut world, _) = world().await;
     let script = |verb: &str, _: usize| match verb {
         "EHLO" => say(OFFERS[2].0),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.domain("a.test", script).await;
     let text = b"Received: by x\r\nFrom: a@else.example\r\nSubject: Gr\xf6\xdfe\r\n\r\nx\r\n";
     let id = world.queue.append("a.test", &["b"], &text[..]);
-    let node = world.node(patient(&world)).await;
+    let node = world.node(long_timeout_config(&world)).await;
     world.queue.results(id, 0).await;
-    node.leave().await;
+    node.shut_down().await;
     let taken = remote.taken().remove(0);
     assert_eq!(read(&taken.body)[0], "Gr\u{f6}\u{df}e");
 }
 
 /// Other than a field, it has no other form.
 #[tokio::test]
-async fn an_address_that_is_not_ascii_needs_smtputf8_and_its_sender_hears_so() {
+async fn non_ascii_recipient_bounces_without_smtputf8() {
     let (mut world, _) = world().await;
-    world.domain("a.test", |_, _| Action::Good).await;
+    world.domain("a.test", |_, _| Action::Normal).await;
     let text = "From: J\u{fc}rgen <j\u{fc}rgen@shop.example>\r\n\r\nx\r\n";
     let to_ascii = world.queue.append("a.test", &["b"], text);
     let to_utf8 = world.queue.append("a.test", &["j\u{fc}rgen"], text);
-    let node = world.node(patient(&world)).await;
+    let node = world.node(long_timeout_config(&world)).await;
     let results = world.queue.results(to_ascii, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     let results = world.queue.results(to_utf8, 0).await;
@@ -331,5 +331,5 @@ async fn an_address_that_is_not_ascii_needs_smtputf8_and_its_sender_hears_so() {
         (results[0].verdict(), &*results[0].enhanced),
         (Verdict::Failed, "5.6.7")
     );
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -5,17 +5,17 @@ use std::net::{IpAddr, Ipv6Addr, TcpListener};
 use dns::AddressAnswer;
 use proto::v1::Verdict;
 
-use crate::support::World;
+use crate::support::TestEnv;
 use crate::support::remote::Action;
 
 #[tokio::test]
-async fn no_ipv6_address_is_used_and_a_host_without_another_one_has_a_clear_reason() {
+async fn ipv6_is_skipped_and_ipv6_only_hosts_are_deferred() {
     for flag in [true, false] {
-        let mut world = World::new().await;
+        let mut world = TestEnv::new().await;
         let six = IpAddr::from(Ipv6Addr::LOCALHOST);
         // A machine may have no IPv6 at all.
         let listener = TcpListener::bind((six, world.port)).ok();
-        let four = world.domain("both.test", |_, _| Action::Good).await;
+        let four = world.domain("both.test", |_, _| Action::Normal).await;
         let both = AddressAnswer::Found(vec![six, four.address.ip()]);
         world.dns.set_addresses("mx.both.test", both);
         world.mx("six.test", &[(10, "mx.six.test")]);
@@ -43,6 +43,6 @@ async fn no_ipv6_address_is_used_and_a_host_without_another_one_has_a_clear_reas
             listener.set_nonblocking(true).unwrap();
             assert!(listener.accept().is_err(), "nobody connects over IPv6");
         }
-        node.leave().await;
+        node.shut_down().await;
     }
 }

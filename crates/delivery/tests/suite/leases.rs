@@ -6,10 +6,10 @@ use mail::Ulid;
 use proto::v1::Verdict;
 
 use crate::support::remote::Action;
-use crate::support::{World, eventually};
+use crate::support::{TestEnv, eventually};
 
 /// What the queue is told of a message for two recipients that a host may have taken: nobody can know.
-async fn perhaps_delivered(world: &World, message: Ulid) {
+async fn assert_ambiguous(world: &TestEnv, message: Ulid) {
     let results = world.queue.results(message, 0).await;
     let got: Vec<_> = results
         .iter()
@@ -22,8 +22,8 @@ async fn perhaps_delivered(world: &World, message: Ulid) {
 }
 
 #[tokio::test]
-async fn an_unanswered_node_sends_no_final_dot() {
-    let mut world = World::new().await;
+async fn fenced_node_sends_no_final_dot() {
+    let mut world = TestEnv::new().await;
     // The reply to DATA comes after the fence.
     let late = Duration::from_millis(900);
     let remote = world
@@ -31,12 +31,12 @@ async fn an_unanswered_node_sends_no_final_dot() {
             if verb == "DATA" {
                 Action::Late(late)
             } else {
-                Action::Good
+                Action::Normal
             }
         })
         .await;
     let mut config = world.config();
-    (config.keepalive_every, config.fence_after) =
+    (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(100), Duration::from_millis(500));
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(5);
@@ -44,7 +44,7 @@ async fn an_unanswered_node_sends_no_final_dot() {
     let node = world.node(config).await;
     let id = world.queue.append("d.test", &["a"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 1).then_some(())).await;
-    world.queue.state.lock().unwrap().mute = true;
+    world.queue.state.lock().unwrap().ignores_sessions = true;
     eventually("handed back", || {
         world
             .queue
@@ -62,20 +62,20 @@ async fn an_unanswered_node_sends_no_final_dot() {
         "a node without lease sessions is not ready"
     );
     assert!(world.queue.state.lock().unwrap().settled.is_empty());
-    node.leave().await;
+    node.shut_down().await;
     assert!(remote.taken().is_empty());
 }
 
 #[tokio::test]
-async fn a_broken_stream_is_reattached_with_what_is_held() {
-    let mut world = World::new().await;
+async fn broken_stream_reattaches_with_leased_items() {
+    let mut world = TestEnv::new().await;
     let late = Duration::from_millis(300);
     let remote = world
         .domain("d.test", move |verb, _| {
             if verb == "DOT" {
                 Action::Late(late)
             } else {
-                Action::Good
+                Action::Normal
             }
         })
         .await;
@@ -118,19 +118,19 @@ async fn a_broken_stream_is_reattached_with_what_is_held() {
         1,
         "the lease session is the same"
     );
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_killed_node_settles_first_what_its_journal_knows() {
-    let mut world = World::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Good).await;
+async fn restarted_node_settles_journal_first() {
+    let mut world = TestEnv::new().await;
+    let remote = world.domain("d.test", |_, _| Action::Normal).await;
     let silent = world
         .domain("silent.test", |verb, _| {
             if verb == "DOT" {
                 Action::Hang
             } else {
-                Action::Good
+                Action::Normal
             }
         })
         .await;
@@ -139,7 +139,7 @@ async fn a_killed_node_settles_first_what_its_journal_knows() {
         settings.final_reply_timeout = Duration::from_secs(60);
     }
     let node = world.node(config.clone()).await;
-    world.queue.state.lock().unwrap().deaf = true;
+    world.queue.state.lock().unwrap().ignores_settles = true;
     let delivered = world.queue.append("d.test", &["a"], "x\r\n");
     let unknown = world.queue.append("silent.test", &["a", "b"], "x\r\n");
     eventually("sent", || {
@@ -153,7 +153,7 @@ async fn a_killed_node_settles_first_what_its_journal_knows() {
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();
     node.task.abort();
-    world.queue.state.lock().unwrap().deaf = false;
+    world.queue.state.lock().unwrap().ignores_settles = false;
 
     let again = world
         .node(delivery::Config {
@@ -165,7 +165,7 @@ async fn a_killed_node_settles_first_what_its_journal_knows() {
         world.queue.results(delivered, 0).await[0].verdict(),
         Verdict::Delivered
     );
-    perhaps_delivered(&world, unknown).await;
+    assert_ambiguous(&world, unknown).await;
     {
         let state = world.queue.state.lock().unwrap();
         let open = state.opens.last().unwrap();
@@ -181,23 +181,23 @@ async fn a_killed_node_settles_first_what_its_journal_knows() {
         );
     }
     assert_eq!(remote.taken().len(), 1, "nothing is sent twice");
-    again.leave().await;
+    again.shut_down().await;
 }
 
 /// An item whose reply was still waited for was left to its lease session, which ran out: another node sent it at once.
 #[tokio::test]
-async fn what_is_past_its_dot_when_the_drain_time_ends_is_settled_as_perhaps_delivered() {
-    let mut world = World::new().await;
+async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
+    let mut world = TestEnv::new().await;
     let silent = world
         .domain("silent.test", |verb, _| match verb {
             "DOT" => Action::Hang,
-            _ => Action::Good,
+            _ => Action::Normal,
         })
         .await;
     let before_dot = world
         .domain("slow.test", |verb, _| match verb {
             "DATA" => Action::Hang,
-            _ => Action::Good,
+            _ => Action::Normal,
         })
         .await;
     let mut config = world.config();
@@ -214,12 +214,12 @@ async fn what_is_past_its_dot_when_the_drain_time_ends_is_settled_as_perhaps_del
     })
     .await;
     let left = tokio::time::Instant::now();
-    node.leave().await;
+    node.shut_down().await;
     assert!(
         left.elapsed() < Duration::from_secs(10),
         "it waits for the answers of the queue, not of the hosts"
     );
-    perhaps_delivered(&world, unknown).await;
+    assert_ambiguous(&world, unknown).await;
     let state = world.queue.state.lock().unwrap();
     assert_eq!(state.settled.len(), 1);
     assert_eq!(state.released, [unsent]);
@@ -228,10 +228,10 @@ async fn what_is_past_its_dot_when_the_drain_time_ends_is_settled_as_perhaps_del
 /// A node that had mail for thousands of destinations could not say all that it knew of them on a new stream: the stream
 /// was given up for being full, again and again, and nothing that keeps a lease session alive was ever sent.
 #[tokio::test]
-async fn a_node_that_knows_of_thousands_of_destinations_survives_a_broken_stream() {
+async fn reconnect_succeeds_with_thousands_of_hints() {
     const DESTINATIONS: usize = 2_000;
-    let mut world = World::new().await;
-    let remote = world.domain("shop.test", |_, _| Action::Good).await;
+    let mut world = TestEnv::new().await;
+    let remote = world.domain("shop.test", |_, _| Action::Normal).await;
     let declared = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -245,12 +245,12 @@ spec: {egress: {smartHost: {host: gone.test}}}
 ";
     world.catalog = resource::load_dir(vec![("t.yaml".into(), declared.into())]).unwrap();
     let mut config = world.config();
-    (config.keepalive_every, config.fence_after) =
+    (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(200), Duration::from_secs(3));
     let node = world.node(config).await;
-    let told = || world.queue.state.lock().unwrap().busy.len();
+    let backoff_hints = || world.queue.state.lock().unwrap().busy.len();
     // The smart host is dead after a few; each destination after that is told to back off.
-    while told() == 0 {
+    while backoff_hints() == 0 {
         let id = world.queue.append("first.test", &["a"], "x\r\n");
         world.queue.results(id, 0).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -259,11 +259,11 @@ spec: {egress: {smartHost: {host: gone.test}}}
         let domain = format!("d{number}.test");
         world.queue.append(&domain, &["a"], "x\r\n");
     }
-    eventually("told", || (told() >= DESTINATIONS).then_some(())).await;
-    let before = told();
+    eventually("told", || (backoff_hints() >= DESTINATIONS).then_some(())).await;
+    let before = backoff_hints();
     world.queue.break_stream();
     eventually("told again", || {
-        (told() >= before + DESTINATIONS).then_some(())
+        (backoff_hints() >= before + DESTINATIONS).then_some(())
     })
     .await;
     // Longer than the fence: the lease session lives on by its keepalives.
@@ -279,5 +279,5 @@ spec: {egress: {smartHost: {host: gone.test}}}
         Verdict::Delivered
     );
     assert_eq!(remote.taken().len(), 1);
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -2,18 +2,18 @@
 
 use mail::AddressDetail;
 
-use crate::support::World;
-use crate::support::log::Lines;
+use crate::support::TestEnv;
+use crate::support::log::LogCapture;
 use crate::support::remote::{Action, say};
 
 /// The outcome of each recipient kept to it, the warning beside it did not.
 #[tokio::test]
-async fn no_line_names_a_person_where_none_is_wanted() {
-    let mut world = World::new().await;
-    let (lines, _log) = Lines::begin();
+async fn addresses_are_redacted_from_all_log_lines() {
+    let mut world = TestEnv::new().await;
+    let (lines, _log) = LogCapture::begin();
     let refuse = |verb: &str, _: usize| match verb {
         "RCPT" => say("554 5.7.1 <bob@d.test>: your IP is blocked, write to bob yourself"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     world.domain("d.test", refuse).await;
     let mut config = world.config();
@@ -21,9 +21,9 @@ async fn no_line_names_a_person_where_none_is_wanted() {
     let node = world.node(config).await;
     let id = world.queue.append("d.test", &["bob"], "x\r\n");
     world.queue.results(id, 0).await;
-    node.leave().await;
+    node.shut_down().await;
     let log = lines.text();
-    let said = "<*>: your IP is blocked, write to * yourself";
-    assert_eq!(log.matches(said).count(), 2, "{log}");
+    let redacted = "<*>: your IP is blocked, write to * yourself";
+    assert_eq!(log.matches(redacted).count(), 2, "{log}");
     assert!(!log.contains("bob"), "{log}");
 }

@@ -3,7 +3,7 @@
 use proto::v1::Verdict;
 use sasl::Mechanism;
 
-use crate::logins::{BODY, Hosts, pool};
+use crate::logins::{BODY, SmartHostFixture, pool};
 use crate::support::eventually;
 use crate::support::login::Accounts;
 use crate::support::remote::Action;
@@ -12,10 +12,12 @@ const OFFER: &str = "SCRAM-SHA-256 PLAIN LOGIN";
 
 #[tokio::test]
 async fn the_fallback_that_worked_is_used_first_on_the_next_connection() {
-    let mut hosts = Hosts::new().await;
+    let mut hosts = SmartHostFixture::new().await;
     hosts.declare(pool(&[("one.test", "hoster")], hosts.world.port));
     let accounts = Accounts::default();
-    let remote = hosts.host("one.test", accounts, |_, _| Action::Good).await;
+    let remote = hosts
+        .host("one.test", accounts, |_, _| Action::Normal)
+        .await;
     let node = hosts.node().await;
     let scram = ("relay".to_owned(), Mechanism::ScramSha256, false);
     let plain = ("relay".to_owned(), Mechanism::Plain, true);
@@ -34,21 +36,23 @@ async fn the_fallback_that_worked_is_used_first_on_the_next_connection() {
         let tried = remote.seen.lock().unwrap().accounts.tried.clone();
         assert_eq!(tried, expected);
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_fixed_mechanism_is_the_only_one_tried() {
-    let mut hosts = Hosts::new().await;
+    let mut hosts = SmartHostFixture::new().await;
     let text = pool(&[("one.test", "hoster")], hosts.world.port);
     hosts.declare(text.replace("hoster}", "hoster, mechanism: LOGIN}"));
     hosts.secret("hoster", "relay", "wrong");
     let accounts = Accounts::of(OFFER, [("relay", "right")]);
-    let remote = hosts.host("one.test", accounts, |_, _| Action::Good).await;
+    let remote = hosts
+        .host("one.test", accounts, |_, _| Action::Normal)
+        .await;
     let node = hosts.node().await;
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     assert_eq!(hosts.result(id, 0).await.code, 535);
     let tried = remote.seen.lock().unwrap().accounts.tried.clone();
     assert_eq!(tried, [("relay".to_owned(), Mechanism::Login, false)]);
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -8,7 +8,7 @@ use sasl::Mechanism;
 use crate::support::login::Accounts;
 use crate::support::remote::{Action, Remote, say};
 use crate::support::tokens::Endpoint;
-use crate::support::{Certificate, Running, World, eventually};
+use crate::support::{Certificate, RunningNode, TestEnv, eventually};
 
 pub const BODY: &str = "From: <ann@shop.example>\r\nSubject: x\r\n\r\nbody\r\n";
 
@@ -24,18 +24,18 @@ pub fn pool(hosts: &[(&str, &str)], port: u16) -> String {
 }
 
 /// A world with smart hosts that have a known certificate.
-pub struct Hosts {
-    pub world: World,
+pub struct SmartHostFixture {
+    pub world: TestEnv,
     pub certificate: Certificate,
 }
 
-impl Hosts {
-    pub async fn new() -> Hosts {
+impl SmartHostFixture {
+    pub async fn new() -> SmartHostFixture {
         let names = ["one.test", "two.test", "localhost"].map(String::from);
         let certificate = Certificate(rcgen::generate_simple_self_signed(names).unwrap());
-        let world = World::new().await;
+        let world = TestEnv::new().await;
         std::fs::write(world.dir.path().join("ca.pem"), certificate.0.cert.pem()).unwrap();
-        Hosts { world, certificate }
+        SmartHostFixture { world, certificate }
     }
 
     pub async fn host(
@@ -54,21 +54,21 @@ impl Hosts {
     }
 
     pub fn config(&self) -> delivery::Config {
-        let mut config = self.world.patient_config();
+        let mut config = self.world.long_timeout_config();
         config.tls_ca = Some(self.world.dir.path().join("ca.pem"));
         config
     }
 
-    pub async fn node(&self) -> Running {
+    pub async fn node(&self) -> RunningNode {
         self.world.node(self.config()).await
     }
 
     pub fn secret(&self, name: &str, username: &str, password: &str) {
-        self.world.secret(self.known_as(name), username, password);
+        self.world.secret(self.secret_key(name), username, password);
     }
 
     /// The name under which nodes know a secret.
-    pub fn known_as(&self, name: &str) -> &str {
+    pub fn secret_key(&self, name: &str) -> &str {
         let all = self.world.catalog.credentials();
         let mut all = all.into_iter();
         all.find(|one| one.ends_with(&format!("/{name}"))).unwrap()
@@ -80,17 +80,17 @@ impl Hosts {
 }
 
 fn good(_: &str, _: usize) -> Action {
-    Action::Good
+    Action::Normal
 }
 
 #[tokio::test]
-async fn the_best_mechanism_that_a_host_offers_logs_in_and_only_under_checked_tls() {
+async fn login_uses_best_mechanism_over_verified_tls() {
     for (offered, used) in [
         ("LOGIN PLAIN SCRAM-SHA-256", Mechanism::ScramSha256),
         ("LOGIN PLAIN", Mechanism::Plain),
         ("LOGIN", Mechanism::Login),
     ] {
-        let mut hosts = Hosts::new().await;
+        let mut hosts = SmartHostFixture::new().await;
         hosts.declare(pool(&[("one.test", "ses")], hosts.world.port));
         hosts.secret("ses", "relay", "pässword");
         let accounts = Accounts::of(offered, [("relay", "pässword")]);
@@ -102,17 +102,17 @@ async fn the_best_mechanism_that_a_host_offers_logs_in_and_only_under_checked_tl
             assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
             assert!(result.tls.ends_with(", certificate checked"), "{result:?}");
         }
-        assert!(remote.taken().iter().all(|taken| taken.who == "relay"));
+        assert!(remote.taken().iter().all(|taken| taken.username == "relay"));
         let tried = remote.seen.lock().unwrap().accounts.tried.clone();
         let expected = ("relay".to_owned(), used, true);
         assert!(tried.iter().all(|one| *one == expected), "{tried:?}");
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn no_password_is_shown_to_a_host_whose_certificate_is_not_its_own() {
-    let mut hosts = Hosts::new().await;
+async fn password_is_not_sent_on_certificate_mismatch() {
+    let mut hosts = SmartHostFixture::new().await;
     hosts.declare(pool(&[("three.test", "ses")], hosts.world.port));
     hosts.secret("ses", "relay", "password");
     let accounts = Accounts::of("PLAIN", [("relay", "password")]);
@@ -124,12 +124,12 @@ async fn no_password_is_shown_to_a_host_whose_certificate_is_not_its_own() {
     assert!(result.text.contains("not for three.test"), "{result:?}");
     assert!(!result.text.contains("Encrypted"), "{result:?}");
     assert_eq!(remote.count("AUTH"), 0);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn mail_waits_for_the_right_secret_and_then_goes_by_itself() {
-    let mut hosts = Hosts::new().await;
+async fn mail_is_retried_when_secret_is_corrected() {
+    let mut hosts = SmartHostFixture::new().await;
     hosts.declare(pool(&[("one.test", "ses")], hosts.world.port));
     let accounts = Accounts::of("PLAIN", [("relay", "new")]);
     let remote = hosts.host("one.test", accounts, good).await;
@@ -155,12 +155,12 @@ async fn mail_waits_for_the_right_secret_and_then_goes_by_itself() {
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     let result = hosts.result(second, 1).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_changed_secret_ends_the_connections_that_stand() {
-    let mut hosts = Hosts::new().await;
+async fn changed_secret_closes_open_connections() {
+    let mut hosts = SmartHostFixture::new().await;
     hosts.declare(pool(&[("one.test", "ses")], hosts.world.port));
     hosts.secret("ses", "relay", "old");
     let accounts = Accounts::of("PLAIN", [("relay", "old")]);
@@ -180,12 +180,12 @@ async fn a_changed_secret_ends_the_connections_that_stand() {
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     let connections: Vec<usize> = remote.taken().iter().map(|one| one.connection).collect();
     assert_eq!(connections, [0, 1]);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn the_next_host_takes_what_the_first_one_refuses_to_us() {
-    let mut hosts = Hosts::new().await;
+async fn rejected_login_fails_over_to_next_host() {
+    let mut hosts = SmartHostFixture::new().await;
     let both = [("one.test", "ses"), ("two.test", "other")];
     hosts.declare(pool(&both, hosts.world.port));
     hosts.secret("ses", "relay", "wrong");
@@ -201,7 +201,7 @@ async fn the_next_host_takes_what_the_first_one_refuses_to_us() {
         assert_eq!(result.remote_host, "two.test");
     }
     assert_eq!((first.count("AUTH"), second.taken().len()), (1, 2));
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// Two tenants with accounts at one provider, and a third without any.
@@ -218,8 +218,8 @@ spec: {domain: club.example, outbound: {networks: [10.0.0.0/8], smartHosts: [{ho
 ";
 
 #[tokio::test]
-async fn tenants_with_accounts_at_one_provider_never_share_a_connection_or_a_refusal() {
-    let mut hosts = Hosts::new().await;
+async fn tenant_accounts_share_no_connection_or_backoff() {
+    let mut hosts = SmartHostFixture::new().await;
     hosts.declare(TENANTS.replace("PORT", &hosts.world.port.to_string()));
     hosts.world.secret("shop/ses", "shop", "right");
     hosts.world.secret("club/ses", "club", "right");
@@ -255,25 +255,29 @@ async fn tenants_with_accounts_at_one_provider_never_share_a_connection_or_a_ref
         let others = taken
             .iter()
             .filter(|other| other.connection == one.connection);
-        assert!(others.into_iter().all(|other| other.who == one.who));
-        assert!(String::from_utf8_lossy(&one.body).contains(&format!("@{}.example", one.who)));
+        assert!(
+            others
+                .into_iter()
+                .all(|other| other.username == one.username)
+        );
+        assert!(String::from_utf8_lossy(&one.body).contains(&format!("@{}.example", one.username)));
     }
 
     hosts.world.secret("shop/ses", "shop", "wrong");
     for _ in 0..7 {
         let result = hosts.result(append("shop", "shop.example"), 0).await;
         // While the host is left alone it is told in the words of the pause.
-        let told = format!("{} {}", result.code, result.text);
-        assert!(told.contains("535 5.7.8 authentication failed"), "{told}");
+        let reply = format!("{} {}", result.code, result.text);
+        assert!(reply.contains("535 5.7.8 authentication failed"), "{reply}");
         let result = hosts.result(append("club", "club.example"), 0).await;
         assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     }
     assert!(hosts.world.queue.state.lock().unwrap().busy.is_empty());
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// Text of the pool for a smart host that takes tokens only.
-pub fn with_tokens(hosts: &Hosts, endpoint: &Endpoint, private: bool) -> String {
+pub fn with_tokens(hosts: &SmartHostFixture, endpoint: &Endpoint, private: bool) -> String {
     let port = hosts.world.port;
     let url = &endpoint.url;
     format!(
@@ -298,10 +302,10 @@ spec: {{access: {{privateTokenEndpoints: {private}}}}}
     )
 }
 
-pub async fn office(
+pub async fn oauth_fixture(
     script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
-) -> (Hosts, Endpoint, Remote) {
-    let mut hosts = Hosts::new().await;
+) -> (SmartHostFixture, Endpoint, Remote) {
+    let mut hosts = SmartHostFixture::new().await;
     let endpoint = Endpoint::start(&hosts.certificate).await;
     let loopback = dns::AddressAnswer::Found(vec!["127.0.0.1".parse().unwrap()]);
     hosts.world.dns.set_addresses("localhost", loopback);
@@ -312,29 +316,31 @@ pub async fn office(
         client_secret: Some("s&cret".into()),
         ..Credential::default()
     };
-    hosts.world.credential(hosts.known_as("office"), credential);
+    hosts
+        .world
+        .credential(hosts.secret_key("office"), credential);
     let accounts = Accounts::of("LOGIN XOAUTH2", [("relay@shop.example", "t1")]);
     let remote = hosts.host("one.test", accounts, script).await;
     (hosts, endpoint, remote)
 }
 
 #[tokio::test]
-async fn a_token_is_shared_and_another_one_follows_when_it_ends_within_a_session() {
+async fn token_is_cached_and_refreshed_on_mid_session_expiry() {
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("MAIL", 1) => say("535 5.7.3 Authentication unsuccessful"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
-    let (hosts, endpoint, remote) = office(script).await;
-    endpoint.gives("t1");
+    let (hosts, endpoint, remote) = oauth_fixture(script).await;
+    endpoint.set_token("t1");
     let node = hosts.node().await;
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     let result = hosts.result(id, 0).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     let form = "grant_type=client_credentials&client_id=postroad&client_secret=s%26cret\
                 &scope=https%3A%2F%2Foutlook.office365.com%2F.default";
-    assert_eq!(endpoint.asked(), [form]);
+    assert_eq!(endpoint.requests(), [form]);
 
-    endpoint.gives("t2");
+    endpoint.set_token("t2");
     let new = Accounts::of("XOAUTH2", [("relay@shop.example", "t2")]);
     remote.seen.lock().unwrap().accounts = new;
     for to in ["b", "c", "d"] {
@@ -342,15 +348,15 @@ async fn a_token_is_shared_and_another_one_follows_when_it_ends_within_a_session
         let result = hosts.result(id, 0).await;
         assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     }
-    assert_eq!(endpoint.asked().len(), 2);
-    node.leave().await;
+    assert_eq!(endpoint.requests().len(), 2);
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn mail_waits_with_the_reason_while_there_is_no_token() {
-    let (hosts, endpoint, remote) = office(good).await;
+    let (hosts, endpoint, remote) = oauth_fixture(good).await;
     let consent = r#"{"error":"invalid_grant","error_description":"AADSTS65001: The user or administrator has not consented.\r\nTrace ID: 1"}"#;
-    endpoint.answers("400 Bad Request", consent);
+    endpoint.set_response("400 Bad Request", consent);
     let node = hosts.node().await;
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     let result = hosts.result(id, 0).await;
@@ -358,52 +364,52 @@ async fn mail_waits_with_the_reason_while_there_is_no_token() {
     let says =
         "invalid_grant: AADSTS65001: The user or administrator has not consented. Trace ID: 1";
     assert!(result.text.ends_with(says), "{result:?}");
-    endpoint.answers("503 Service Unavailable", "<html>");
+    endpoint.set_response("503 Service Unavailable", "<html>");
     hosts.secret("office", "", "second");
     let result = hosts.result(id, 1).await;
     assert!(result.text.ends_with("does not say why"), "{result:?}");
     assert_eq!(remote.count("CONNECT"), 0);
-    endpoint.gives("t1");
+    endpoint.set_token("t1");
     hosts.secret("office", "", "third");
     let result = hosts.result(id, 2).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_private_endpoint_hears_nothing_unless_that_is_declared() {
-    let (mut hosts, endpoint, _) = office(good).await;
-    endpoint.gives("t1");
+async fn private_token_endpoint_is_not_contacted_by_default() {
+    let (mut hosts, endpoint, _) = oauth_fixture(good).await;
+    endpoint.set_token("t1");
     hosts.declare(with_tokens(&hosts, &endpoint, false));
     let node = hosts.node().await;
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     let result = hosts.result(id, 0).await;
     assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
     assert!(result.text.contains("privateTokenEndpoints"), "{result:?}");
-    assert_eq!(endpoint.says.lock().unwrap().connections, 0);
-    node.leave().await;
+    assert_eq!(endpoint.state.lock().unwrap().connections, 0);
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn the_days_limit_of_an_account_returns_no_mail() {
+async fn provider_quota_rejection_defers_mail() {
     let line = "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException; the sender's submission quota was exceeded";
     let script = move |verb: &str, _: usize| match verb {
         "DOT" => say(line),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
-    let (hosts, endpoint, _) = office(script).await;
-    endpoint.gives("t1");
+    let (hosts, endpoint, _) = oauth_fixture(script).await;
+    endpoint.set_token("t1");
     let node = hosts.node().await;
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     let result = hosts.result(id, 0).await;
     assert_eq!((result.verdict(), result.code), (Verdict::Deferred, 554));
     assert!(result.text.contains("quota was exceeded"), "{result:?}");
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_provider_that_knows_one_sender_gets_mail_from_that_one() {
-    let mut hosts = Hosts::new().await;
+async fn fixed_sender_replaces_envelope_and_from() {
+    let mut hosts = SmartHostFixture::new().await;
     let text = pool(&[("one.test", "ses")], hosts.world.port);
     let auth = "auth: {secretName: ses}";
     let with_sender = format!("{auth}, sender: relay@shop.example");
@@ -429,12 +435,12 @@ async fn a_provider_that_knows_one_sender_gets_mail_from_that_one() {
             taken.body.len()
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// A smart host of the tenant `shop` with these limits, for which so many messages wait.
-async fn limited_host(limits: &str, messages: usize) -> (Hosts, Remote) {
-    let mut hosts = Hosts::new().await;
+async fn limited_host(limits: &str, messages: usize) -> (SmartHostFixture, Remote) {
+    let mut hosts = SmartHostFixture::new().await;
     let auth = "auth: {secretName: ses}";
     let text = TENANTS.replace("PORT", &hosts.world.port.to_string());
     hosts.declare(text.replacen(auth, &format!("{auth}, limits: {limits}"), 1));
@@ -452,7 +458,7 @@ async fn limited_host(limits: &str, messages: usize) -> (Hosts, Remote) {
 }
 
 #[tokio::test]
-async fn what_a_host_takes_only_later_waits_in_the_queue() {
+async fn mail_beyond_rate_limit_returns_to_queue() {
     // A node keeps what it sends in ten seconds: ten of the forty.
     let (hosts, remote) = limited_host("{messagesPerMinute: 60}", 40).await;
     let node = hosts.node().await;
@@ -462,7 +468,7 @@ async fn what_a_host_takes_only_later_waits_in_the_queue() {
     })
     .await;
     assert!(remote.taken().len() < 10);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
@@ -478,6 +484,6 @@ async fn a_smart_host_gets_mail_at_its_declared_pace() {
     // One begins at once, the others 10 ms apart.
     assert!(begun.elapsed() >= std::time::Duration::from_millis(10 * (MESSAGES as u64 - 5)));
     assert!(remote.seen.lock().unwrap().open_max <= 2);
-    node.leave().await;
+    node.shut_down().await;
     assert_eq!(remote.taken().len(), MESSAGES);
 }

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use dns::AddressAnswer;
 use proto::v1::{RecipientResult, Verdict};
 
-use crate::support::World;
+use crate::support::TestEnv;
 use crate::support::remote::{Action, Remote, say};
 
 /// MX records of `domain` for so many hosts, `mx0` the best. Gives their names.
-fn records(world: &World, domain: &str, hosts: usize) -> Vec<String> {
+fn records(world: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
     let names: Vec<_> = (0..hosts).map(|n| format!("mx{n}.{domain}")).collect();
     let records: Vec<_> = (1..).zip(names.iter().map(String::as_str)).collect();
     world.mx(domain, &records);
@@ -18,8 +18,8 @@ fn records(world: &World, domain: &str, hosts: usize) -> Vec<String> {
 }
 
 /// All names but the last one are hosts that do this at that verb; the last one is a good host.
-async fn good_behind(
-    world: &mut World,
+async fn bad_hosts_then_good(
+    world: &mut TestEnv,
     names: &[String],
     verb: &'static str,
     action: Action,
@@ -27,14 +27,14 @@ async fn good_behind(
     let (last, names) = names.split_last().unwrap();
     let script = move |at: &str, _: usize| match at == verb {
         true => action.clone(),
-        false => Action::Good,
+        false => Action::Normal,
     };
     let bad = world.remote(&names[0], script).await;
     for name in names {
         let at = AddressAnswer::Found(vec![bad.address.ip()]);
         world.dns.set_addresses(name, at);
     }
-    let good = world.remote(last, |_, _| Action::Good).await;
+    let good = world.remote(last, |_, _| Action::Normal).await;
     [bad, good]
 }
 
@@ -42,16 +42,16 @@ async fn good_behind(
 const SMALL: &str = "250-remote.test\r\n250 SIZE 14";
 
 /// Sends a longer message.
-async fn send(world: &World, domain: &str) -> RecipientResult {
+async fn send(world: &TestEnv, domain: &str) -> RecipientResult {
     let id = world.queue.append(domain, &["a"], "Subject: long\r\n\r\n");
     world.queue.results(id, 0).await.remove(0)
 }
 
 #[tokio::test]
 async fn the_many_addresses_of_the_best_host_do_not_hide_the_next_one() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let names = records(&world, "d.test", 2);
-    let good = world.remote(&names[1], |_, _| Action::Good).await;
+    let good = world.remote(&names[1], |_, _| Action::Normal).await;
     // Nobody listens there.
     let dark = (1..=8).map(|last| IpAddr::from([127, 0, 1, last]));
     let dark = AddressAnswer::Found(dark.collect());
@@ -60,14 +60,14 @@ async fn the_many_addresses_of_the_best_host_do_not_hide_the_next_one() {
     let result = send(&world, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     assert_eq!(good.taken().len(), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn names_without_an_address_do_not_hide_a_host_behind_them() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let names = records(&world, "d.test", 9);
-    let good = world.remote(&names[8], |_, _| Action::Good).await;
+    let good = world.remote(&names[8], |_, _| Action::Normal).await;
     // Where there are too many to look at all, the mail waits.
     records(&world, "many.test", 100);
     records(&world, "none.test", 9);
@@ -83,20 +83,20 @@ async fn names_without_an_address_do_not_hide_a_host_behind_them() {
         assert_eq!(result.verdict(), verdict, "{result:?}");
         assert_eq!(result.enhanced, enhanced, "{domain}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// The ninth of nine hosts would take it, and has no place among those that are tried.
 #[tokio::test]
-async fn what_the_hosts_that_are_tried_refuse_does_not_fail_while_another_one_was_not() {
-    let mut world = World::new().await;
+async fn rejection_defers_while_a_host_is_untried() {
+    let mut world = TestEnv::new().await;
     let mut cases = Vec::new();
     for (domain, verb, line, enhanced) in [
         ("lacks.test", "EHLO", SMALL, "4.3.4"),
         ("greets.test", "CONNECT", "554 no mail here", "4.3.2"),
     ] {
         let names = records(&world, domain, 9);
-        let remotes = good_behind(&mut world, &names, verb, say(line)).await;
+        let remotes = bad_hosts_then_good(&mut world, &names, verb, say(line)).await;
         cases.push((domain, enhanced, remotes));
     }
     let node = world.node(world.config()).await;
@@ -106,20 +106,20 @@ async fn what_the_hosts_that_are_tried_refuse_does_not_fail_while_another_one_wa
         assert_eq!(result.enhanced, enhanced, "{domain}");
         assert_eq!((bad.count("CONNECT"), good.count("CONNECT")), (8, 0));
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// Nor while the addresses of one are not known just now.
 #[tokio::test]
-async fn what_one_host_lacks_another_one_may_have_that_could_not_be_looked_up() {
-    let mut world = World::new().await;
+async fn size_limit_defers_while_another_host_lookup_fails() {
+    let mut world = TestEnv::new().await;
     let names = records(&world, "d.test", 2);
-    good_behind(&mut world, &names, "EHLO", say(SMALL)).await;
+    bad_hosts_then_good(&mut world, &names, "EHLO", say(SMALL)).await;
     let unknown = AddressAnswer::TempFail("SERVFAIL".into());
     world.dns.set_addresses(&names[1], unknown);
     let node = world.node(world.config()).await;
     let result = send(&world, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
     assert_eq!(result.enhanced, "4.3.4");
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -7,7 +7,7 @@ use resource::MtaSts;
 
 use crate::support::chains::Ca;
 use crate::support::policies::Expected::{Clear, Secured, Waits};
-use crate::support::policies::{Protected, policy, served};
+use crate::support::policies::{TlsPolicyEnv, ok_response, policy};
 use crate::support::remote::{Action, Remote, say};
 
 const FORBIDS: &str = "the domain's MTA-STS policy forbids delivery to this host: ";
@@ -15,7 +15,7 @@ const ENFORCED: &str = "certificate checked, MTA-STS enforce";
 
 #[tokio::test]
 async fn the_mode_the_patterns_and_the_certificate_decide() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     let (ca, other) = (&all.ca, Ca::new("unknown"));
     // The domain's label, its mode and pattern, the chain of `mx.LABEL.test`, and the outcome.
     let situations = [
@@ -82,7 +82,7 @@ async fn the_mode_the_patterns_and_the_certificate_decide() {
             "copy",
             "enforce",
             "mx.copy.test",
-            Some(ca.issue("mx.copy.test").copied()),
+            Some(ca.issue("mx.copy.test").with_wrong_key()),
             Waits("4.7.5", &[FORBIDS]),
         ),
         (
@@ -125,20 +125,20 @@ async fn the_mode_the_patterns_and_the_certificate_decide() {
         expected.check(label, &result, &remote);
         assert!(!result.text.contains("tls: Encrypted"), "{result:?}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn nothing_that_is_said_before_tls_leads_to_clear_or_returns_mail() {
-    let mut all = Protected::new().await;
+async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
+    let mut all = TlsPolicyEnv::new().await;
     let node = all.world.node(all.config()).await;
     let tricks = [
         ("CONNECT", say("554 5.7.1 go away")),
         ("EHLO", say("502 5.5.1 say HELO")),
         ("STARTTLS", say("454 4.7.0 not now")),
         ("STARTTLS", say("554 5.7.0 never")),
-        ("STARTTLS", Action::Die),
-        ("TLS", Action::Die),
+        ("STARTTLS", Action::Disconnect),
+        ("TLS", Action::Disconnect),
     ];
     for (n, (at, what)) in tricks.into_iter().enumerate() {
         let (domain, host) = (format!("d{n}.test"), format!("mx.d{n}.test"));
@@ -148,7 +148,7 @@ async fn nothing_that_is_said_before_tls_leads_to_clear_or_returns_mail() {
             if verb == at {
                 what.clone()
             } else {
-                Action::Good
+                Action::Normal
             }
         };
         let acceptor = Some(all.ca.issue(&host).acceptor());
@@ -162,12 +162,12 @@ async fn nothing_that_is_said_before_tls_leads_to_clear_or_returns_mail() {
         assert_eq!(result.text.starts_with(FORBIDS), n > 0, "{n}: {result:?}");
         assert_eq!(remote.count("MAIL"), 0, "{n}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn hosts_that_fail_the_policy_are_passed_over_for_one_that_meets_it() {
-    let mut all = Protected::new().await;
+async fn hosts_failing_the_policy_are_skipped() {
+    let mut all = TlsPolicyEnv::new().await;
     all.world.mx(
         "a.test",
         &[(1, "forged.test"), (2, "one.a.test"), (3, "two.a.test")],
@@ -190,37 +190,37 @@ async fn hosts_that_fail_the_policy_are_passed_over_for_one_that_meets_it() {
         ),
         (0, 1, 0)
     );
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_certificate_for_its_address_does_not_prove_a_host_with_an_invalid_name() {
-    let mut all = Protected::new().await;
+async fn ip_certificate_is_rejected_for_invalid_host_name() {
+    let mut all = TlsPolicyEnv::new().await;
     // The pattern matches this name, and no certificate can have it.
     all.world.mx("a.test", &[(10, "mx-.a.test")]);
     all.publish("a.test", "enforce", "*.a.test").await;
     let address = all.world.address("mx-.a.test");
     let acceptor = all.ca.issue(&address.ip().to_string()).acceptor();
-    let remote = Remote::with(address, Some(acceptor), |_, _| Action::Good).await;
+    let remote = Remote::with(address, Some(acceptor), |_, _| Action::Normal).await;
     let node = all.world.node(all.config()).await;
     let waits = Waits("4.7.5", &[FORBIDS, "no certificate can have its name"]);
     waits.check("a.test", &all.send("a.test").await, &remote);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_domain_without_mx_records_has_its_policy_too() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     all.publish("a.test", "enforce", "a.test").await;
     let remote = all.host("a.test", None).await;
     let node = all.world.node(all.config()).await;
     Waits("4.7.4", &[FORBIDS]).check("a.test", &all.send("a.test").await, &remote);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_policy_holds_only_for_its_own_domain_and_only_where_it_is_announced() {
-    let mut all = Protected::new().await;
+async fn policy_applies_only_to_its_announced_domain() {
+    let mut all = TlsPolicyEnv::new().await;
     all.publish("parent.test", "enforce", "else.test").await;
     let twice = all.publish("twice.test", "enforce", "else.test").await;
     let records = vec![b"v=STSv1; id=1".to_vec(), b"v=STSv1; id=2".to_vec()];
@@ -232,7 +232,7 @@ async fn a_policy_holds_only_for_its_own_domain_and_only_where_it_is_announced()
         .dns
         .set_txt("_mta-sts.failing.test", Answer::TempFail("SERVFAIL".into()));
     let missing = all.publish("missing.test", "enforce", "else.test").await;
-    missing.answers("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
+    missing.set_response("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
     let node = all.world.node(all.config()).await;
     for domain in [
         "sub.parent.test",
@@ -240,22 +240,22 @@ async fn a_policy_holds_only_for_its_own_domain_and_only_where_it_is_announced()
         "failing.test",
         "missing.test",
     ] {
-        let remote = all.world.domain(domain, |_, _| Action::Good).await;
+        let remote = all.world.domain(domain, |_, _| Action::Normal).await;
         Clear("taken").check(domain, &all.send(domain).await, &remote);
     }
     assert_eq!(
         [twice, failing, missing].map(|host| host.fetches()),
         [0, 0, 1]
     );
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn declared_targets_and_pools_without_mta_sts_ask_for_no_policy() {
     for is_declared in [true, false] {
-        let mut all = Protected::new().await;
+        let mut all = TlsPolicyEnv::new().await;
         let host = all.publish("a.test", "enforce", "else.test").await;
-        let remote = all.world.domain("a.test", |_, _| Action::Good).await;
+        let remote = all.world.domain("a.test", |_, _| Action::Normal).await;
         let mut config = all.config();
         match is_declared {
             true => all.world.declare(
@@ -267,13 +267,13 @@ async fn declared_targets_and_pools_without_mta_sts_ask_for_no_policy() {
         let node = all.world.node(config).await;
         Clear("taken").check("a.test", &all.send("a.test").await, &remote);
         assert_eq!(host.fetches(), 0);
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn only_a_whole_plain_text_from_the_policy_host_itself_is_a_policy() {
-    let mut all = Protected::new().await;
+async fn policy_fetch_rejects_invalid_responses() {
+    let mut all = TlsPolicyEnv::new().await;
     let tls = TlsClients::new(all.config().tls_ca.as_deref()).unwrap();
     let (resolver, port) = (Resolver::scripted(all.world.dns.clone()), all.world.port);
     let direct = delivery::http::Proxies::default();
@@ -289,7 +289,7 @@ async fn only_a_whole_plain_text_from_the_policy_host_itself_is_a_policy() {
     );
 
     let text = policy("enforce", "mx.a.test");
-    let good = served(&text);
+    let good = ok_response(&text);
     let moved = "301 Moved\r\nLocation: https://mta-sts.a.test/other";
     // The answer, whether it lasts, and a part of the error.
     let answers = [
@@ -298,21 +298,25 @@ async fn only_a_whole_plain_text_from_the_policy_host_itself_is_a_policy() {
         (good.replace("200 OK", "503 Busy"), false, "503"),
         (good.replace("text/plain", "text/html"), true, "text/plain"),
         (
-            served(&(text.clone() + &"x: y\r\n".repeat(11_000))),
+            ok_response(&(text.clone() + &"x: y\r\n".repeat(11_000))),
             true,
             "more than 65536 octets",
         ),
         (good[..good.len() - 4].to_owned(), false, "cut short"),
-        (served("<html>"), true, "version: STSv1"),
+        (ok_response("<html>"), true, "version: STSv1"),
         ("220 mail\r\n".to_owned(), true, "not HTTP"),
         (String::new(), false, "without an answer"),
     ];
     for (n, (answer, lasts, part)) in answers.into_iter().enumerate() {
-        host.answers(&answer);
+        host.set_response(&answer);
         let error = fetch("a.test", &resolver, &direct, &tls, port)
             .await
             .unwrap_err();
-        assert_eq!(matches!(error, FetchError::Faulty(_)), lasts, "{error:?}");
+        assert_eq!(
+            matches!(error, FetchError::InvalidResponse(_)),
+            lasts,
+            "{error:?}"
+        );
         assert!(error.to_string().contains(part), "{error:?}");
         assert_eq!(host.fetches(), n + 2);
     }
@@ -327,7 +331,7 @@ async fn only_a_whole_plain_text_from_the_policy_host_itself_is_a_policy() {
             .await
             .unwrap_err();
         assert!(
-            matches!(&error, FetchError::Faulty(text) if text.contains("certificate")),
+            matches!(&error, FetchError::InvalidResponse(text) if text.contains("certificate")),
             "{error:?}"
         );
         assert_eq!(host.fetches(), 0);

@@ -5,10 +5,10 @@ use std::time::Duration;
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::remote::{Action, say};
-use crate::support::{REPLY, World};
+use crate::support::{SHORT_REPLY_TIMEOUT, TestEnv};
 
 /// A result in a few words: verdict, code, `?` when ambiguous, `-` when no host was offered the mail.
-fn words(result: &RecipientResult) -> String {
+fn summarize(result: &RecipientResult) -> String {
     let verdict = match result.verdict() {
         Verdict::Delivered => "delivered",
         Verdict::Deferred => "deferred",
@@ -21,8 +21,8 @@ fn words(result: &RecipientResult) -> String {
 }
 
 #[tokio::test]
-async fn what_a_host_does_at_each_verb_becomes_its_result() {
-    let mut world = World::new().await;
+async fn host_behavior_at_each_command_maps_to_result() {
+    let mut world = TestEnv::new().await;
     // Verb, what happens there, and the result.
     let mut table = vec![
         // The host spoke of the mail, and refused it for good.
@@ -41,7 +41,7 @@ async fn what_a_host_does_at_each_verb_becomes_its_result() {
         ("DOT", say("452 4.3.1 full"), "deferred 452"),
         ("MAIL", say("421 4.3.2 closing"), "deferred 421"),
         // After the dot nobody knows.
-        ("DOT", Action::Die, "deferred? 0"),
+        ("DOT", Action::Disconnect, "deferred? 0"),
         ("DOT", Action::Hang, "deferred? 0"),
     ];
     // Without a session the mail was not offered.
@@ -52,7 +52,7 @@ async fn what_a_host_does_at_each_verb_becomes_its_result() {
         ("RCPT", "deferred 0"),
         ("DATA", "deferred 0"),
     ] {
-        table.push((verb, Action::Die, expected));
+        table.push((verb, Action::Disconnect, expected));
         table.push((verb, Action::Hang, expected));
     }
     let mut appended = Vec::new();
@@ -64,7 +64,7 @@ async fn what_a_host_does_at_each_verb_becomes_its_result() {
                 if at == verb {
                     action.clone()
                 } else {
-                    Action::Good
+                    Action::Normal
                 }
             })
             .await;
@@ -80,7 +80,7 @@ async fn what_a_host_does_at_each_verb_becomes_its_result() {
     let node = world.node(world.config()).await;
     for (case, expected, id, remote) in appended {
         let results = world.queue.results(id, 0).await;
-        let got: Vec<_> = results.iter().map(words).collect();
+        let got: Vec<_> = results.iter().map(summarize).collect();
         assert_eq!(got, [expected], "{case}: {results:?}");
         if case == "RCPT" && expected == "failed 550" {
             // As it was said: a report quotes it (RFC 3464 2.3.6).
@@ -92,19 +92,19 @@ async fn what_a_host_does_at_each_verb_becomes_its_result() {
             "{case}: {results:?}"
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_that_fails_before_anything_was_sent_gives_way_to_the_next() {
-    let mut world = World::new().await;
+async fn early_failure_fails_over_to_next_host() {
+    let mut world = TestEnv::new().await;
     let mut cases = vec![
         ("CONNECT", say("421 busy")),
         ("CONNECT", say("554 not here")),
         ("MAIL", say("421 closing")),
     ];
     for verb in ["CONNECT", "EHLO", "MAIL", "RCPT", "DATA"] {
-        cases.push((verb, Action::Die));
+        cases.push((verb, Action::Disconnect));
         cases.push((verb, Action::Hang));
     }
     let mut appended = Vec::new();
@@ -118,11 +118,11 @@ async fn a_host_that_fails_before_anything_was_sent_gives_way_to_the_next() {
                 if at == verb {
                     action.clone()
                 } else {
-                    Action::Good
+                    Action::Normal
                 }
             })
             .await;
-        let remote = world.remote(&second, |_, _| Action::Good).await;
+        let remote = world.remote(&second, |_, _| Action::Normal).await;
         appended.push((
             case,
             world.queue.append(&domain, &["a"], "x\r\n"),
@@ -133,16 +133,20 @@ async fn a_host_that_fails_before_anything_was_sent_gives_way_to_the_next() {
     let node = world.node(world.config()).await;
     for (case, id, remote, second) in appended {
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results[0]), "delivered 250", "{case}: {results:?}");
+        assert_eq!(
+            summarize(&results[0]),
+            "delivered 250",
+            "{case}: {results:?}"
+        );
         assert_eq!(results[0].remote_host, second, "{case}");
         assert_eq!(remote.taken().len(), 1, "{case}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn what_the_dns_says_is_told_apart() {
-    let world = World::new().await;
+async fn dns_failures_map_to_distinct_status_codes() {
+    let world = TestEnv::new().await;
     world.mx("null.test", &[(0, ".")]);
     world
         .dns
@@ -167,7 +171,7 @@ async fn what_the_dns_says_is_told_apart() {
         let results = world.queue.results(id, 0).await;
         let got: Vec<_> = results
             .iter()
-            .map(|result| (result.recipient, words(result)))
+            .map(|result| (result.recipient, summarize(result)))
             .collect();
         assert_eq!(
             got,
@@ -176,17 +180,17 @@ async fn what_the_dns_says_is_told_apart() {
         );
         assert_eq!(results[0].enhanced, enhanced, "{domain}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn several_recipients_share_a_transaction_and_each_has_its_result() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let remote = world
         .domain("d.test", |verb, nth| match (verb, nth) {
             ("RCPT", 1) => say("550 5.1.1 nobody"),
             ("RCPT", 2) => say("450 4.2.2 full"),
-            _ => Action::Good,
+            _ => Action::Normal,
         })
         .await;
     let node = world.node(world.config()).await;
@@ -195,7 +199,7 @@ async fn several_recipients_share_a_transaction_and_each_has_its_result() {
         .queue
         .append("d.test", &["a", "b", "c", "d..e."], body);
     let results = world.queue.results(id, 0).await;
-    let got: Vec<_> = results.iter().map(words).collect();
+    let got: Vec<_> = results.iter().map(summarize).collect();
     assert_eq!(
         got,
         [
@@ -209,32 +213,38 @@ async fn several_recipients_share_a_transaction_and_each_has_its_result() {
     assert_eq!(taken[0].to, ["a@d.test", "d..e.@d.test"]);
     assert_eq!(taken[0].from, "sender@example.com");
     assert_eq!(taken[0].body, body.as_bytes());
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn greylisting_is_passed_at_the_second_attempt() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let greylist = |verb: &str, nth| match (verb, nth) {
         ("RCPT", 0) => say("450 4.7.1 come back later"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.domain("d.test", greylist).await;
     let node = world.node(world.config()).await;
     let id = world.queue.append("d.test", &["a"], "x\r\n");
-    assert_eq!(words(&world.queue.results(id, 0).await[0]), "deferred 450");
-    world.queue.again(id);
-    assert_eq!(words(&world.queue.results(id, 1).await[0]), "delivered 250");
+    assert_eq!(
+        summarize(&world.queue.results(id, 0).await[0]),
+        "deferred 450"
+    );
+    world.queue.requeue(id);
+    assert_eq!(
+        summarize(&world.queue.results(id, 1).await[0]),
+        "delivered 250"
+    );
     assert_eq!(remote.taken().len(), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn connections_are_kept_and_bounded() {
     const MESSAGES: usize = 400;
     const PER_CONNECTION: usize = 50;
-    let mut world = World::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Good).await;
+    let mut world = TestEnv::new().await;
+    let remote = world.domain("d.test", |_, _| Action::Normal).await;
     let mut config = world.config();
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 3;
@@ -250,7 +260,7 @@ async fn connections_are_kept_and_bounded() {
         .collect();
     for id in &ids {
         assert_eq!(
-            words(&world.queue.results(*id, 0).await[0]),
+            summarize(&world.queue.results(*id, 0).await[0]),
             "delivered 250"
         );
     }
@@ -268,40 +278,46 @@ async fn connections_are_kept_and_bounded() {
             .max();
         assert!(busiest <= Some(PER_CONNECTION));
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_the_host_closed_is_replaced_without_a_deferral() {
-    let mut world = World::new().await;
+async fn closed_reused_connection_is_replaced_without_deferral() {
+    let mut world = TestEnv::new().await;
     // The second MAIL on the first connection meets a dead host.
     let remote = world
         .domain("d.test", |verb, nth| {
             if (verb, nth) == ("MAIL", 1) {
-                Action::Die
+                Action::Disconnect
             } else {
-                Action::Good
+                Action::Normal
             }
         })
         .await;
     let node = world.node(world.config()).await;
     for _ in 0..2 {
         let id = world.queue.append("d.test", &["a"], "x\r\n");
-        assert_eq!(words(&world.queue.results(id, 0).await[0]), "delivered 250");
+        assert_eq!(
+            summarize(&world.queue.results(id, 0).await[0]),
+            "delivered 250"
+        );
     }
     assert_eq!(remote.taken().len(), 2);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_large_body_is_fetched_by_ranges_and_a_damaged_one_gets_no_final_dot() {
-    let mut world = World::new().await;
-    let remote = world.domain("d.test", |_, _| Action::Good).await;
+async fn large_body_is_fetched_in_ranges_and_verified() {
+    let mut world = TestEnv::new().await;
+    let remote = world.domain("d.test", |_, _| Action::Normal).await;
     let node = world.node(world.config()).await;
     let line = format!("{}\r\n", "x".repeat(70));
     let body = line.repeat(3_000_000 / line.len());
     let id = world.queue.append("d.test", &["a"], body.clone());
-    assert_eq!(words(&world.queue.results(id, 0).await[0]), "delivered 250");
+    assert_eq!(
+        summarize(&world.queue.results(id, 0).await[0]),
+        "delivered 250"
+    );
     assert!(remote.taken()[0].body == body.as_bytes());
     // Three ranges, read for the plan and for the next hop.
     assert_eq!(world.queue.state.lock().unwrap().fetches, 6);
@@ -314,22 +330,22 @@ async fn a_large_body_is_fetched_by_ranges_and_a_damaged_one_gets_no_final_dot()
             handout.message.as_mut().unwrap().digest = bytes::Bytes::from_static(&[0; 16]);
         });
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results[0]), expected, "{results:?}");
+        assert_eq!(summarize(&results[0]), expected, "{results:?}");
         assert!(results[0].text.contains("damaged"), "{results:?}");
     }
     assert_eq!(remote.taken().len(), 1, "no final dot for a damaged body");
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_dead_site_is_left_alone_and_the_queue_is_told() {
-    let mut world = World::new().await;
+async fn dead_site_backoff_is_reported_to_queue() {
+    let mut world = TestEnv::new().await;
     let remote = world
         .domain("d.test", |verb, _| {
             if verb == "CONNECT" {
                 say("421 4.3.2 not today")
             } else {
-                Action::Good
+                Action::Normal
             }
         })
         .await;
@@ -348,10 +364,10 @@ async fn a_dead_site_is_left_alone_and_the_queue_is_told() {
     .await;
     let tried = remote.count("CONNECT");
     assert!(tried < ids.len(), "{tried} connections for a dead next hop");
-    let told = world.queue.state.lock().unwrap().busy[0].clone();
-    assert_eq!(told.destination, "d.test");
+    let hint = world.queue.state.lock().unwrap().busy[0].clone();
+    assert_eq!(hint.destination, "d.test");
     assert_eq!(
-        told.reason,
+        hint.reason,
         "mx.d.test takes no connection: 421 4.3.2 not today"
     );
     // What comes now goes back without an attempt.
@@ -367,17 +383,17 @@ async fn a_dead_site_is_left_alone_and_the_queue_is_told() {
             .then_some(())
     })
     .await;
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let slow = |verb: &str, _| {
         if verb == "DOT" {
-            Action::Late(REPLY / 2)
+            Action::Late(SHORT_REPLY_TIMEOUT / 2)
         } else {
-            Action::Good
+            Action::Normal
         }
     };
     let remote = world.domain("d.test", slow).await;
@@ -391,13 +407,13 @@ async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
         .collect();
     crate::support::eventually("begun", || (remote.count("DOT") == 1).then_some(())).await;
     let left = tokio::time::Instant::now();
-    node.leave().await;
+    node.shut_down().await;
     assert!(
         left.elapsed() < Duration::from_secs(4),
         "not until the drain time is over"
     );
     let state = world.queue.state.lock().unwrap();
     assert_eq!((state.settled.len(), state.released.len()), (1, 4));
-    assert_eq!(words(&state.settled[0].results[0]), "delivered 250");
+    assert_eq!(summarize(&state.settled[0].results[0]), "delivered 250");
     assert!(ids.iter().skip(1).all(|id| state.released.contains(id)));
 }

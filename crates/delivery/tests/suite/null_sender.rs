@@ -2,8 +2,8 @@
 
 use proto::v1::Verdict::{self, Deferred, Delivered, Failed};
 
-use crate::support::World;
-use crate::support::remote::{Action, Remote, Taken, say};
+use crate::support::TestEnv;
+use crate::support::remote::{AcceptedMessage, Action, Remote, say};
 
 const DECLARED: &str = "\
 apiVersion: postroad.dev/v1alpha1
@@ -17,19 +17,19 @@ metadata: {name: shop, namespace: default}
 spec: {domain: shop.example, outbound: {networks: [10.0.0.0/8]}}
 ";
 
-const NO_NULL: &str = "501 Invalid MAIL FROM address provided";
+const NULL_SENDER_REJECTION: &str = "501 Invalid MAIL FROM address provided";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Origin {
     Queue,
     Client,
-    Stranger,
+    Unauthenticated,
 }
 
-async fn smart_host() -> (World, Remote) {
-    let mut world = World::new().await;
+async fn smart_host() -> (TestEnv, Remote) {
+    let mut world = TestEnv::new().await;
     world.declare(DECLARED);
-    let remote = world.remote("one.test", |_, _| Action::Good).await;
+    let remote = world.remote("one.test", |_, _| Action::Normal).await;
     (world, remote)
 }
 
@@ -37,12 +37,12 @@ async fn smart_host() -> (World, Remote) {
 fn refuse(remote: &Remote, step: &'static str, reply: &'static str, only_null: bool) {
     let mut seen = remote.seen.lock().unwrap();
     seen.verbs.clear();
-    seen.rules = Some(Box::new(move |verb: &str, taken: &Taken| {
+    seen.rules = Some(Box::new(move |verb: &str, taken: &AcceptedMessage| {
         (verb == step && (taken.from.is_empty() || !only_null)).then_some(reply)
     }));
 }
 
-async fn send(world: &World, origin: Origin, from: &str) -> Verdict {
+async fn send(world: &TestEnv, origin: Origin, from: &str) -> Verdict {
     let text = format!("From: {from}\r\n\r\nx\r\n");
     let id = world.queue.append_with("d.test", &["a"], text, |handout| {
         let message = handout.message.as_mut().unwrap();
@@ -56,14 +56,14 @@ async fn send(world: &World, origin: Origin, from: &str) -> Verdict {
 #[tokio::test]
 async fn a_refused_bounce_is_sent_from_its_author() {
     let (world, remote) = smart_host().await;
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     assert_eq!(
         send(&world, Origin::Queue, "postmaster@relay.test").await,
         Delivered
     );
     assert_eq!(remote.taken()[0].from, "");
     for (step, reply) in [
-        ("MAIL", NO_NULL),
+        ("MAIL", NULL_SENDER_REJECTION),
         ("RCPT", "554 5.7.1 <>: Sender address rejected"),
         (
             "DOT",
@@ -81,16 +81,16 @@ async fn a_refused_bounce_is_sent_from_its_author() {
         assert_eq!(taken.from, "postmaster@relay.test");
         assert!(taken.body.starts_with(b"Auto-Submitted: "));
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn only_the_tenants_own_address_replaces_the_null_sender() {
     let (world, remote) = smart_host().await;
-    refuse(&remote, "MAIL", NO_NULL, true);
-    let node = world.node(world.patient_config()).await;
+    refuse(&remote, "MAIL", NULL_SENDER_REJECTION, true);
+    let node = world.node(world.long_timeout_config()).await;
     for (origin, from, expected) in [
-        (Origin::Stranger, "ceo@shop.example", Failed),
+        (Origin::Unauthenticated, "ceo@shop.example", Failed),
         (Origin::Client, "victim@else.example", Failed),
         (
             Origin::Client,
@@ -106,15 +106,15 @@ async fn only_the_tenants_own_address_replaces_the_null_sender() {
             "{origin:?} {from}"
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
     let (world, remote) = smart_host().await;
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     for (step, reply, verdict, transactions) in [
-        ("MAIL", NO_NULL, Failed, 2),
+        ("MAIL", NULL_SENDER_REJECTION, Failed, 2),
         ("RCPT", "550 5.1.1 no such user", Failed, 1),
         ("DOT", "554 5.6.0 malformed content", Failed, 1),
         ("MAIL", "451 4.3.0 try later", Deferred, 1),
@@ -127,24 +127,24 @@ async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
             "{reply}"
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn the_next_host_is_offered_the_null_sender_again() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let both = "}, {host: two.test, port: PORT, tls: Opportunistic}]}}";
     world.declare(&DECLARED.replacen("}]}}", both, 1));
     let script = |verb: &str, nth: usize| match (verb, nth) {
-        ("MAIL", 0) => say(NO_NULL),
-        ("MAIL", _) => Action::Die,
-        _ => Action::Good,
+        ("MAIL", 0) => say(NULL_SENDER_REJECTION),
+        ("MAIL", _) => Action::Disconnect,
+        _ => Action::Normal,
     };
     world.remote("one.test", script).await;
-    let second = world.remote("two.test", |_, _| Action::Good).await;
-    let node = world.node(world.patient_config()).await;
+    let second = world.remote("two.test", |_, _| Action::Normal).await;
+    let node = world.node(world.long_timeout_config()).await;
     let verdict = send(&world, Origin::Queue, "postmaster@relay.test").await;
     assert_eq!(verdict, Delivered);
     assert_eq!(second.taken()[0].from, "");
-    node.leave().await;
+    node.shut_down().await;
 }

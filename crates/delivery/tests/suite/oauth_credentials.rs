@@ -4,7 +4,7 @@ use delivery::Credential;
 use proto::v1::Verdict;
 use resource::seal::CertificateBody;
 
-use crate::logins::{BODY, Hosts, office, with_tokens};
+use crate::logins::{BODY, SmartHostFixture, oauth_fixture, with_tokens};
 use crate::support::eventually;
 use crate::support::remote::{Action, Remote};
 use crate::support::tokens::Endpoint;
@@ -14,8 +14,8 @@ const ASSERTION: &str = "grant_type=client_credentials&client_id=postroad&client
 
 /// A pool whose smart host uses this kind of credential. Access tokens expire at once, so each
 /// message needs a new one.
-async fn with_credential(kind: &str) -> (Hosts, Endpoint, Remote) {
-    let (mut hosts, endpoint, remote) = office(|_, _| Action::Good).await;
+async fn with_credential(kind: &str) -> (SmartHostFixture, Endpoint, Remote) {
+    let (mut hosts, endpoint, remote) = oauth_fixture(|_, _| Action::Normal).await;
     let text = with_tokens(&hosts, &endpoint, true);
     let mut text = text.replace("clientId", &format!("credential: {kind}, clientId"));
     if kind == "WorkloadIdentity" {
@@ -28,17 +28,17 @@ async fn with_credential(kind: &str) -> (Hosts, Endpoint, Remote) {
 
 fn grant(endpoint: &Endpoint, more: &str) {
     let body = format!(r#"{{"access_token":"t1","expires_in":0{more}}}"#);
-    endpoint.answers("200 OK", &body);
+    endpoint.set_response("200 OK", &body);
 }
 
 /// Delivers a message, and returns the last token request.
-async fn deliver(hosts: &Hosts, endpoint: &Endpoint, remote: &Remote) -> String {
+async fn deliver(hosts: &SmartHostFixture, endpoint: &Endpoint, remote: &Remote) -> String {
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     let result = hosts.result(id, 0).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     let is_closed = || (remote.seen.lock().unwrap().open == 0).then_some(());
     eventually("the connection with the expired token closes", is_closed).await;
-    endpoint.asked().pop().unwrap()
+    endpoint.requests().pop().unwrap()
 }
 
 #[tokio::test]
@@ -58,7 +58,9 @@ async fn a_rotated_refresh_token_is_used_until_the_secret_has_a_new_one() {
             refresh_token: Some(stored.into()),
             ..Credential::default()
         };
-        hosts.world.credential(hosts.known_as("office"), credential);
+        hosts
+            .world
+            .credential(hosts.secret_key("office"), credential);
         let form = deliver(&hosts, &endpoint, &remote).await;
         let expected = format!(
             "grant_type=refresh_token&client_id=postroad&client_secret={secret}\
@@ -66,11 +68,11 @@ async fn a_rotated_refresh_token_is_used_until_the_secret_has_a_new_one() {
         );
         assert!(form.starts_with(&expected), "{form}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn mail_waits_for_a_certificate_and_then_an_assertion_replaces_the_client_secret() {
+async fn certificate_assertion_replaces_client_secret() {
     let (hosts, endpoint, _) = with_credential("Certificate").await;
     let node = hosts.node().await;
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
@@ -89,13 +91,15 @@ async fn mail_waits_for_a_certificate_and_then_an_assertion_replaces_the_client_
         }),
         ..Credential::default()
     };
-    hosts.world.credential(hosts.known_as("office"), credential);
+    hosts
+        .world
+        .credential(hosts.secret_key("office"), credential);
     let result = hosts.result(id, 1).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    let form = endpoint.asked().remove(0);
+    let form = endpoint.requests().remove(0);
     assert!(form.starts_with(&format!("{ASSERTION}eyJ")), "{form}");
     assert!(!form.contains("client_secret"), "{form}");
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
@@ -110,5 +114,5 @@ async fn the_federated_token_is_read_again_for_each_request() {
         let form = deliver(&hosts, &endpoint, &remote).await;
         assert!(form.starts_with(&format!("{ASSERTION}{token}&")), "{form}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -2,12 +2,12 @@
 
 use proto::v1::Verdict;
 
-use crate::support::World;
+use crate::support::TestEnv;
 use crate::support::remote::Action;
 
 #[tokio::test]
-async fn mail_that_was_accepted_for_a_domain_waits_when_its_declaration_is_gone() {
-    let world = World::new().await;
+async fn mail_for_removed_inbound_domain_is_deferred() {
+    let world = TestEnv::new().await;
     world.mx("gone.test", &[(10, "relay.test")]);
     let node = world.node(world.config()).await;
     let strangers = |handout: &mut proto::v1::Handout| {
@@ -20,13 +20,13 @@ async fn mail_that_was_accepted_for_a_domain_waits_when_its_declaration_is_gone(
     assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
     assert_eq!(result.enhanced, "4.4.6");
     assert!(result.text.contains("declare the domain"), "{result:?}");
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn an_mx_record_that_names_an_address_is_followed() {
-    let mut world = World::new().await;
-    let remote = world.remote("mx.test", |_, _| Action::Good).await;
+    let mut world = TestEnv::new().await;
+    let remote = world.remote("mx.test", |_, _| Action::Normal).await;
     let dns::AddressAnswer::Found(ips) = dns::Resolver::scripted(world.dns.clone())
         .addresses("mx.test")
         .await
@@ -39,5 +39,5 @@ async fn an_mx_record_that_names_an_address_is_followed() {
     let result = &world.queue.results(id, 0).await[0];
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     assert_eq!(remote.taken().len(), 1);
-    node.leave().await;
+    node.shut_down().await;
 }

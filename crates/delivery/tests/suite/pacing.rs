@@ -5,38 +5,38 @@ use std::time::Duration;
 use proto::v1::Verdict::{Deferred, Delivered, Failed};
 
 use crate::support::remote::{Action, Remote, say};
-use crate::support::{World, eventually, verdicts};
+use crate::support::{TestEnv, eventually, verdicts};
 
 const BODY: &str = "From: <ann@shop.example>\r\n\r\nbody\r\n";
 
-fn declare(world: &mut World, pacing: &str) {
+fn declare(world: &mut TestEnv, pacing: &str) {
     world.declare(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: relay}}\nspec:\n  pacing: {pacing}\n"
     ));
 }
 
 fn at(verb: &'static str, reply: &'static str) -> impl Fn(&str, usize) -> Action {
-    move |said, _| {
-        if said == verb {
+    move |command, _| {
+        if command == verb {
             say(reply)
         } else {
-            Action::Good
+            Action::Normal
         }
     }
 }
 
 fn good(_: &str, _: usize) -> Action {
-    Action::Good
+    Action::Normal
 }
 
 fn count(remote: &Remote, verb: &str) -> usize {
     let seen = remote.seen.lock().unwrap();
-    seen.verbs.iter().filter(|said| *said == verb).count()
+    seen.verbs.iter().filter(|command| *command == verb).count()
 }
 
 #[tokio::test]
 async fn domains_with_the_same_hosts_share_a_connection() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let host = world.remote("mx.host.test", good).await;
     let node = world.node(world.config()).await;
     for (preference, domain) in [(10, "a.test"), (20, "b.test"), (5, "c.test")] {
@@ -45,12 +45,12 @@ async fn domains_with_the_same_hosts_share_a_connection() {
         assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
     }
     assert_eq!(host.seen.lock().unwrap().connections, 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn each_domain_of_a_site_without_addresses_is_named_in_its_own_result() {
-    let world = World::new().await;
+async fn shared_site_error_names_each_domain() {
+    let world = TestEnv::new().await;
     let node = world.node(world.config()).await;
     let ids = ["a.test", "b.test"].map(|domain| {
         world.mx(domain, &[(10, "gone.test")]);
@@ -63,12 +63,12 @@ async fn each_domain_of_a_site_without_addresses_is_named_in_its_own_result() {
             format!("no mail host of {domain} has an address")
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn one_slot_serves_two_sites_of_a_provider_in_turn() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     declare(
         &mut world,
         "{providers: [{name: p, mx: [p.test], limits: {connections: 1}}]}",
@@ -86,12 +86,12 @@ async fn one_slot_serves_two_sites_of_a_provider_in_turn() {
         assert_eq!(other.seen.lock().unwrap().open, 0);
     }
     assert_eq!((count(&one, "QUIT"), count(&two, "QUIT")), (1, 1));
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_request_for_patience_goes_to_no_other_host_and_pauses_the_providers_other_sites() {
-    let mut world = World::new().await;
+async fn throttling_reply_pauses_all_sites_of_provider() {
+    let mut world = TestEnv::new().await;
     let rules =
         "[{name: busy, provider: p, text: [busy], action: PauseProvider, pauseSeconds: 600}]";
     declare(
@@ -124,19 +124,19 @@ async fn a_request_for_patience_goes_to_no_other_host_and_pauses_the_providers_o
     let id = world.queue.append("other.test", &["x"], BODY);
     assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
     assert_eq!(two.seen.lock().unwrap().connections, 0);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_paused_sender_holds_up_no_other_tenant() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     declare(
         &mut world,
         "{replies: [{name: yours, text: [your domain], action: PauseSender}]}",
     );
     let refuses_first = |verb: &str, seen| match (verb, seen) {
         ("MAIL", 0) => say("451 4.7.0 too much from your domain"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let host = world.domain("d.test", refuses_first).await;
     let node = world.node(world.config()).await;
@@ -151,12 +151,12 @@ async fn a_paused_sender_holds_up_no_other_tenant() {
     assert_eq!(verdicts(&world.queue.results(other, 0).await), [Delivered]);
     let taken: Vec<_> = host.taken().into_iter().flat_map(|one| one.to).collect();
     assert_eq!(taken, ["other@d.test"]);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_strangers_host_beside_a_providers_does_not_speak_for_it() {
-    let mut world = World::new().await;
+async fn foreign_mx_host_cannot_throttle_provider() {
+    let mut world = TestEnv::new().await;
     declare(&mut world, "{providers: [{name: p, mx: [p.test]}]}");
     world.mx("odd.test", &[(1, "gone.p.test"), (2, "own.test")]);
     let _own = world
@@ -171,12 +171,12 @@ async fn a_strangers_host_beside_a_providers_does_not_speak_for_it() {
         world.queue.append("d.p.test", &["x"], BODY);
     });
     eventually("all are taken", || (good.taken().len() == 20).then_some(())).await;
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn declared_rules_overrule_whether_mail_is_returned() {
-    let mut world = World::new().await;
+async fn reply_rules_override_bounce_decision() {
+    let mut world = TestEnv::new().await;
     let rules = "[{name: wait, text: [migrating], action: RetryLater}, {name: never, text: [closed], action: Return}]";
     declare(&mut world, &format!("{{replies: {rules}}}"));
     let _a = world
@@ -194,27 +194,27 @@ async fn declared_rules_overrule_whether_mail_is_returned() {
         let results = world.queue.results(id, 0).await;
         assert_eq!((results[0].verdict(), &*results[0].enhanced), expected);
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_local_part_that_a_reply_repeats_matches_no_rule() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let rules = "[{name: never, text: [closed], action: Return}]";
     declare(&mut world, &format!("{{replies: {rules}}}"));
     let refuses = at("RCPT", "450 4.3.0 mailbox closed is locked");
     let _host = world.domain("d.test", refuses).await;
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     for (recipient, expected) in [("closed", Deferred), ("ann", Failed)] {
         let id = world.queue.append("d.test", &[recipient], BODY);
         assert_eq!(verdicts(&world.queue.results(id, 0).await), [expected]);
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_deferral_is_offered_to_one_more_host_at_first_and_to_all_later() {
-    let mut world = World::new().await;
+async fn deferral_tries_two_hosts_then_all_on_later_attempts() {
+    let mut world = TestEnv::new().await;
     world.mx(
         "d.test",
         &[(1, "one.test"), (2, "two.test"), (3, "three.test")],
@@ -234,12 +234,12 @@ async fn a_deferral_is_offered_to_one_more_host_at_first_and_to_all_later() {
         .queue
         .append_with("d.test", &["x"], BODY, |handout| handout.attempts = 2);
     assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_tenants_rate_holds_back_its_own_mail_only() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     declare(
         &mut world,
         "{tenants: [{name: default, limits: {messagesPerHour: 1}}]}",
@@ -257,12 +257,12 @@ async fn a_tenants_rate_holds_back_its_own_mail_only() {
         });
     assert_eq!(verdicts(&world.queue.results(other, 0).await), [Delivered]);
     assert_eq!(host.taken().len(), 2);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn idle_connections_make_room_when_the_node_has_all_it_may() {
-    let mut world = World::new().await;
+async fn idle_connections_close_at_node_limit() {
+    let mut world = TestEnv::new().await;
     let mut config = world.config();
     config.idle = Duration::from_secs(600);
     config.settings.as_mut().unwrap().connections = 2;
@@ -272,5 +272,5 @@ async fn idle_connections_make_room_when_the_node_has_all_it_may() {
         let id = world.queue.append(domain, &["x"], BODY);
         assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
     }
-    node.leave().await;
+    node.shut_down().await;
 }

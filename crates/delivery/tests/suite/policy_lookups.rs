@@ -9,8 +9,8 @@ use dns::Resolver;
 use proto::v1::Verdict;
 use tokio::net::UdpSocket;
 
-use crate::dane::trusting;
-use crate::support::policies::Protected;
+use crate::dane::dane_config;
+use crate::support::policies::TlsPolicyEnv;
 use crate::support::remote::{Action, say};
 
 const HEADER: usize = 12;
@@ -21,7 +21,7 @@ struct Question<'a> {
     first_label: &'a [u8],
     kind: u8,
     /// It has the AD flag.
-    asks_if_signed: bool,
+    has_ad_flag: bool,
 }
 
 enum Scripted {
@@ -52,7 +52,7 @@ async fn name_server(script: impl Fn(Question<'_>) -> Scripted + Send + 'static)
             match script(Question {
                 first_label: &name[1..=usize::from(name[0])],
                 kind,
-                asks_if_signed: packet[3] & 0x20 != 0,
+                has_ad_flag: packet[3] & 0x20 != 0,
             }) {
                 Scripted::Record(data) => {
                     answer[7] = 1;
@@ -73,13 +73,13 @@ async fn name_server(script: impl Fn(Question<'_>) -> Scripted + Send + 'static)
 fn defers_once(verb: &str, nth: usize) -> Action {
     match (verb, nth) {
         ("DOT", 0) => say("451 4.3.0 later"),
-        _ => Action::Good,
+        _ => Action::Normal,
     }
 }
 
 #[tokio::test]
-async fn a_name_server_that_ignores_the_txt_question_holds_mail_once_and_briefly() {
-    let mut all = Protected::new().await;
+async fn txt_timeout_delays_mail_only_once() {
+    let mut all = TlsPolicyEnv::new().await;
     let ip = all.world.remote("a.test", defers_once).await.address.ip();
     all.world.resolver = name_server(move |question| match question.kind {
         A => address(ip),
@@ -94,12 +94,12 @@ async fn a_name_server_that_ignores_the_txt_question_holds_mail_once_and_briefly
         let took = start.elapsed();
         assert!(seconds.contains(&took.as_secs()), "{took:?}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_policy_holds_as_soon_as_a_silent_name_server_announces_it() {
-    let mut all = Protected::new().await;
+async fn policy_applies_once_name_server_recovers() {
+    let mut all = TlsPolicyEnv::new().await;
     let remote = all.world.remote("a.test", defers_once).await;
     all.publish("a.test", "enforce", "a.test").await;
     let scripted = all.world.resolver.addresses("mta-sts.a.test").await;
@@ -122,23 +122,23 @@ async fn a_policy_holds_as_soon_as_a_silent_name_server_announces_it() {
     let result = all.send("a.test").await;
     assert_eq!(result.enhanced, "4.7.4", "{result:?}");
     assert_eq!(remote.count("MAIL"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn mail_is_deferred_where_only_the_validated_mx_lookup_fails() {
-    let mut all = Protected::new().await;
-    all.world.resolver = name_server(|question| match question.asks_if_signed {
+    let mut all = TlsPolicyEnv::new().await;
+    all.world.resolver = name_server(|question| match question.has_ad_flag {
         true => Scripted::ServFail,
         false => Scripted::NoRecords,
     })
     .await;
-    let node = all.world.node(trusting(&all)).await;
+    let node = all.world.node(dane_config(&all)).await;
     let result = all.send("a.test").await;
     assert_eq!(
         (result.verdict(), &*result.enhanced),
         (Verdict::Deferred, "4.4.3"),
         "{result:?}"
     );
-    node.leave().await;
+    node.shut_down().await;
 }

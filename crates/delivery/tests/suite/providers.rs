@@ -9,8 +9,8 @@ use mail_auth::common::verify::DomainKey;
 use proto::v1::{HandoutMessage, Verdict};
 
 use crate::forms::{base64, verified};
-use crate::support::remote::{Action, Remote, Taken};
-use crate::support::{World, verdicts};
+use crate::support::remote::{AcceptedMessage, Action, Remote};
+use crate::support::{TestEnv, verdicts};
 
 /// The step at which a server refuses, and its reply.
 type Refusal = (&'static str, &'static str);
@@ -94,11 +94,11 @@ const PROVIDERS: [Provider; 8] = [
 const MESSAGE: &str = "Received: x\r\nFrom: Ann <ann@shop.example>\r\n\
     Date: Thu, 1 Jan 2026 00:00:00 +0000\r\nMessage-ID: <1@shop.example>\r\n\
     Feedback-ID: a:b:c:shop\r\nX-Order: 7\r\n\r\nx\r\n";
-const THEIRS: &str =
+const EXISTING_SIGNATURE: &str =
     "DKIM-Signature: v=1; a=rsa-sha256; d=app.example; s=a; h=from; bh=eA==; b=eA==\r\n";
 
 impl Provider {
-    fn refusal(&self, verb: &str, taken: &Taken) -> Option<&'static str> {
+    fn refusal(&self, verb: &str, taken: &AcceptedMessage) -> Option<&'static str> {
         let recipients = taken.to.len() + usize::from(verb == "RCPT");
         let broken = [
             (recipients > self.recipients_max).then_some(self.too_many),
@@ -110,20 +110,20 @@ impl Provider {
     }
 
     /// The message as the provider passes it on.
-    fn relayed(&self, taken: &Taken) -> Taken {
+    fn relayed(&self, taken: &AcceptedMessage) -> AcceptedMessage {
         let mut body = text(taken).to_owned();
         for name in self.rewrites {
             body = body.replace(&format!("\r\n{name}: "), &format!("\r\n{name}: new "));
         }
-        Taken {
+        AcceptedMessage {
             body: body.into_bytes(),
             ..taken.clone()
         }
     }
 
     /// A world whose smart host is this provider, with further `settings`.
-    async fn start(self, settings: &str, keys: &Arc<SigningKeys>) -> (World, Remote) {
-        let mut world = World::new().await;
+    async fn start(self, settings: &str, keys: &Arc<SigningKeys>) -> (TestEnv, Remote) {
+        let mut world = TestEnv::new().await;
         world.keys = keys.clone();
         // At Exchange Online's rate, each transaction would wait two seconds.
         world.declare(&format!(
@@ -132,18 +132,18 @@ impl Provider {
              provider: {}, limits: {{messagesPerMinute: 0}}{settings}}}}}}}\n",
             self.preset
         ));
-        let remote = world.remote("one.test", |_, _| Action::Good).await;
-        let rules = move |verb: &str, taken: &Taken| self.refusal(verb, taken);
+        let remote = world.remote("one.test", |_, _| Action::Normal).await;
+        let rules = move |verb: &str, taken: &AcceptedMessage| self.refusal(verb, taken);
         remote.seen.lock().unwrap().rules = Some(Box::new(rules));
         (world, remote)
     }
 }
 
-fn text(taken: &Taken) -> &str {
+fn text(taken: &AcceptedMessage) -> &str {
     std::str::from_utf8(&taken.body).unwrap()
 }
 
-fn signatures(taken: &Taken) -> usize {
+fn signatures(taken: &AcceptedMessage) -> usize {
     text(taken).matches("DKIM-Signature:").count()
 }
 
@@ -167,11 +167,11 @@ fn keys() -> (Arc<SigningKeys>, DomainKey) {
 
 /// Sends a message to one recipient, and gives what the provider accepted.
 async fn deliver(
-    world: &World,
+    world: &TestEnv,
     remote: &Remote,
     text: &str,
     change: impl FnOnce(&mut HandoutMessage),
-) -> Taken {
+) -> AcceptedMessage {
     let id = world
         .queue
         .append_with("d.test", &["a"], text.to_owned(), |handout| {
@@ -193,7 +193,7 @@ async fn the_default_configuration_gets_through_every_provider() {
     for provider in PROVIDERS {
         let preset = provider.preset;
         let (world, remote) = provider.start("", &keys).await;
-        let node = world.node(world.patient_config()).await;
+        let node = world.node(world.long_timeout_config()).await;
         let is_single = provider.second_signature.is_some();
 
         let count = provider.recipients_max + 10;
@@ -218,10 +218,10 @@ async fn the_default_configuration_gets_through_every_provider() {
         }
 
         for theirs in [1, 2] {
-            let signed = format!("{}{MESSAGE}", THEIRS.repeat(theirs));
+            let signed = format!("{}{MESSAGE}", EXISTING_SIGNATURE.repeat(theirs));
             let taken = deliver(&world, &remote, &signed, |_| {}).await;
             assert!(
-                text(&taken).ends_with(&format!("{THEIRS}{MESSAGE}")),
+                text(&taken).ends_with(&format!("{EXISTING_SIGNATURE}{MESSAGE}")),
                 "{preset}"
             );
             let expected = if is_single { 1 } else { theirs + 2 };
@@ -235,7 +235,7 @@ async fn the_default_configuration_gets_through_every_provider() {
             .map_or("", |_| "postmaster@shop.example");
         assert_eq!(taken.from, from, "{preset}");
         verified(&provider.relayed(&taken), &record).await;
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
@@ -243,9 +243,9 @@ async fn the_default_configuration_gets_through_every_provider() {
 async fn mail_from_a_fixed_sender_is_signed_only_for_the_tenant_that_owns_it() {
     let (keys, record) = keys();
     let (world, remote) = SES.start(", sender: relay@shop.example", &keys).await;
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     let message = MESSAGE.replace("Ann <ann@shop.example>", "b@else.example (Bj\u{f6}rn)");
-    for message in [format!("{THEIRS}{message}"), message] {
+    for message in [format!("{EXISTING_SIGNATURE}{message}"), message] {
         let taken = deliver(&world, &remote, &message, |_| {}).await;
         verified(&taken, &record).await;
         let sent = text(&taken);
@@ -255,5 +255,5 @@ async fn mail_from_a_fixed_sender_is_signed_only_for_the_tenant_that_owns_it() {
     let other_tenant = deliver(&world, &remote, MESSAGE, |it| it.tenant = "other".into()).await;
     let stranger = deliver(&world, &remote, MESSAGE, |it| it.has_principal = false).await;
     assert_eq!((signatures(&other_tenant), signatures(&stranger)), (0, 0));
-    node.leave().await;
+    node.shut_down().await;
 }

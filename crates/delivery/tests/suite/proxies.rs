@@ -9,9 +9,9 @@ use proto::v1::{Handout, Verdict};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::logins::{BODY, Hosts};
+use crate::logins::{BODY, SmartHostFixture};
 use crate::support::login::Accounts;
-use crate::support::policies::{Protected, policy, served};
+use crate::support::policies::{TlsPolicyEnv, ok_response, policy};
 use crate::support::remote::Action;
 use crate::support::tokens::Endpoint;
 
@@ -66,9 +66,9 @@ spec: {domain: shop.example, outbound: {networks: [10.0.0.0/8], smartHosts: [HOS
 
 #[tokio::test]
 async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
-    let mut hosts = Hosts::new().await;
+    let mut hosts = SmartHostFixture::new().await;
     let endpoint = Endpoint::start(&hosts.certificate).await;
-    endpoint.gives("t1");
+    endpoint.set_token("t1");
     let port = Url::parse(&endpoint.url).unwrap().port;
     let (proxies, targets) = proxy(([127, 0, 0, 1], port).into()).await;
     let host = |secret: &str| {
@@ -82,7 +82,9 @@ async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
         hosts.world.secret(name, "", "first");
     }
     let accounts = Accounts::of("XOAUTH2", [("relay", "t1")]);
-    hosts.host("one.test", accounts, |_, _| Action::Good).await;
+    hosts
+        .host("one.test", accounts, |_, _| Action::Normal)
+        .await;
     let mut config = hosts.config();
     config.proxies = proxies;
     let node = hosts.world.node(config).await;
@@ -112,23 +114,28 @@ async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
     let result = hosts.result(id, 1).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     assert_eq!(targets.lock().unwrap()[2..], ["127.0.0.1:443"]);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_policy_host_that_does_not_resolve_is_reached_through_the_proxy() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     let chain = all.ca.issue("mta-sts.a.test");
-    let response = served(&policy("enforce", "else.test"));
+    let response = ok_response(&policy("enforce", "else.test"));
     let host = all.policy_host("a.test", &chain, &response).await;
     all.announce("a.test", "1");
-    let addresses = all.world.resolver.declared("mta-sts.a.test").await.unwrap();
+    let addresses = all
+        .world
+        .resolver
+        .resolve_configured_host("mta-sts.a.test")
+        .await
+        .unwrap();
     let port = all.world.port;
     let (proxies, targets) = proxy(SocketAddr::new(addresses[0], port)).await;
     all.world
         .dns
         .set_addresses("mta-sts.a.test", AddressAnswer::NoDomain);
-    all.world.domain("a.test", |_, _| Action::Good).await;
+    all.world.domain("a.test", |_, _| Action::Normal).await;
     let mut config = all.config();
     config.proxies = proxies;
     let node = all.world.node(config).await;
@@ -136,5 +143,5 @@ async fn a_policy_host_that_does_not_resolve_is_reached_through_the_proxy() {
     assert_eq!(all.send("a.test").await.verdict(), Verdict::Deferred);
     assert_eq!(host.fetches(), 1);
     assert_eq!(*targets.lock().unwrap(), [format!("mta-sts.a.test:{port}")]);
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -2,7 +2,7 @@
 
 use events::Reason;
 
-use crate::support::World;
+use crate::support::TestEnv;
 use crate::support::remote::{Action, say};
 
 const ROUTES: &str = "\
@@ -18,11 +18,11 @@ spec: {domain: own.test, inbound: {targets: [{host: two.test, port: PORT}]}}
 ";
 
 #[tokio::test]
-async fn a_domains_own_target_is_no_smart_host() {
-    let mut world = World::new().await;
+async fn inbound_target_is_not_marked_as_smart_host() {
+    let mut world = TestEnv::new().await;
     world.declare(ROUTES);
     for host in ["one.test", "two.test"] {
-        world.remote(host, |_: &str, _: usize| Action::Good).await;
+        world.remote(host, |_: &str, _: usize| Action::Normal).await;
     }
     let node = world.node(world.config()).await;
     for (domain, smart_host) in [("else.test", true), ("own.test", false)] {
@@ -33,7 +33,7 @@ async fn a_domains_own_target_is_no_smart_host() {
             (250, smart_host, 0)
         );
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
@@ -48,13 +48,19 @@ async fn only_a_reply_about_one_recipient_makes_it_unknown() {
             Reason::Reputation,
         ),
     ] {
-        let mut world = World::new().await;
-        let script = move |at: &str, _: usize| if at == verb { say(line) } else { Action::Good };
+        let mut world = TestEnv::new().await;
+        let script = move |at: &str, _: usize| {
+            if at == verb {
+                say(line)
+            } else {
+                Action::Normal
+            }
+        };
         world.domain("d.test", script).await;
         let node = world.node(world.config()).await;
         let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
         let results = world.queue.results(id, 0).await;
         assert_eq!(results[0].reason, reason as u32, "{verb}: {results:?}");
-        node.leave().await;
+        node.shut_down().await;
     }
 }

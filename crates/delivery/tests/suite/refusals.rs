@@ -6,7 +6,7 @@ use mail::Ulid;
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::remote::{Action, Remote, say};
-use crate::support::{World, eventually};
+use crate::support::{TestEnv, eventually};
 
 /// `d.test` is given to a declared server.
 const DECLARED: &str = "\
@@ -16,26 +16,26 @@ metadata: {name: declared}
 spec: {domain: d.test, inbound: {targets: [{host: next.test, port: PORT}]}}
 ";
 
-async fn declared() -> World {
-    let mut world = World::new().await;
+async fn declared() -> TestEnv {
+    let mut world = TestEnv::new().await;
     let declared = DECLARED.replace("PORT", &world.port.to_string());
     world.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
     world
 }
 
-fn of_tenant(world: &World, domain: &str, tenant: &str) -> Ulid {
+fn append_for_tenant(world: &TestEnv, domain: &str, tenant: &str) -> Ulid {
     let change = |handout: &mut proto::v1::Handout| {
         handout.message.as_mut().unwrap().tenant = tenant.into();
     };
     world.queue.append_with(domain, &["a"], "x\r\n", change)
 }
 
-fn words(result: &RecipientResult) -> (Verdict, u32, &str) {
+fn summarize(result: &RecipientResult) -> (Verdict, u32, &str) {
     (result.verdict(), result.code, &result.enhanced)
 }
 
 #[tokio::test]
-async fn a_declared_server_that_refuses_this_relay_returns_no_mail() {
+async fn setup_rejection_by_configured_target_defers() {
     // Where and how, and what becomes of the mail.
     let table = [
         (
@@ -70,65 +70,65 @@ async fn a_declared_server_that_refuses_this_relay_returns_no_mail() {
         let mut world = declared().await;
         let script = move |at: &str, _: usize| match at == verb {
             true => say(line),
-            false => Action::Good,
+            false => Action::Normal,
         };
         world.remote("next.test", script).await;
         let node = world.node(world.config()).await;
         let id = world.queue.append("d.test", &["a"], "x\r\n");
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results[0]), expected, "{line}: {results:?}");
+        assert_eq!(summarize(&results[0]), expected, "{line}: {results:?}");
         // As it was said.
         assert!(line.ends_with(&results[0].text), "{line}: {results:?}");
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn a_host_is_held_back_when_all_who_have_mail_for_it_meet_its_refusal() {
+async fn backoff_starts_when_all_tenants_are_rejected() {
     let mut world = declared().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("MAIL", 1..) => say("535 5.7.8 wrong password"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.remote("next.test", script).await;
     let node = world.node(world.config()).await;
     let busy = || world.queue.state.lock().unwrap().busy.len();
     world
         .queue
-        .results(of_tenant(&world, "d.test", "two"), 0)
+        .results(append_for_tenant(&world, "d.test", "two"), 0)
         .await;
     // One tenant's mail, however much, holds nobody else's back.
     for _ in 0..7 {
-        let id = of_tenant(&world, "d.test", "one");
+        let id = append_for_tenant(&world, "d.test", "one");
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results[0]), (Verdict::Deferred, 535, "4.7.8"));
+        assert_eq!(summarize(&results[0]), (Verdict::Deferred, 535, "4.7.8"));
     }
     assert_eq!((remote.count("MAIL"), busy()), (8, 0));
-    let id = of_tenant(&world, "d.test", "two");
+    let id = append_for_tenant(&world, "d.test", "two");
     world.queue.results(id, 0).await;
     eventually("held back", || (busy() > 0).then_some(())).await;
-    let id = of_tenant(&world, "d.test", "four");
+    let id = append_for_tenant(&world, "d.test", "four");
     eventually("handed back", || {
         let state = world.queue.state.lock().unwrap();
         state.released.contains(&id).then_some(())
     })
     .await;
     assert_eq!(remote.count("MAIL"), 9);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// All that waited got one item's result: a verdict on somebody else's recipient, with the address of another tenant.
 #[tokio::test]
-async fn mail_that_waits_for_a_host_hears_nothing_of_what_was_said_of_other_mail() {
+async fn waiting_items_do_not_inherit_other_results() {
     // What is said after MAIL, and of how many before the host is left alone.
     for (line, refused) in [
         ("421 4.3.0 <sender@example.com> cannot be looked up", 1),
         ("554 5.7.1 your IP is blocked", 3),
     ] {
-        let mut world = World::new().await;
+        let mut world = TestEnv::new().await;
         let script = move |verb: &str, _: usize| match verb {
             "MAIL" => say(line),
-            _ => Action::Good,
+            _ => Action::Normal,
         };
         world.domain("d.test", script).await;
         let mut config = world.config();
@@ -136,7 +136,7 @@ async fn mail_that_waits_for_a_host_hears_nothing_of_what_was_said_of_other_mail
             settings.connections_per_site = 1;
         }
         let tenants = ["one", "two", "three", "four", "five", "six"];
-        let ids = tenants.map(|tenant| of_tenant(&world, "d.test", tenant));
+        let ids = tenants.map(|tenant| append_for_tenant(&world, "d.test", tenant));
         let node = world.node(config).await;
         eventually("settled or handed back", || {
             let state = world.queue.state.lock().unwrap();
@@ -144,7 +144,7 @@ async fn mail_that_waits_for_a_host_hears_nothing_of_what_was_said_of_other_mail
             (done >= ids.len()).then_some(())
         })
         .await;
-        node.leave().await;
+        node.shut_down().await;
         let state = world.queue.state.lock().unwrap();
         let (settled, back) = ids.split_at(refused);
         assert_eq!(state.settled.len(), settled.len(), "{line}");
@@ -154,22 +154,22 @@ async fn mail_that_waits_for_a_host_hears_nothing_of_what_was_said_of_other_mail
 }
 
 #[tokio::test]
-async fn a_verdict_on_one_tenants_mail_shows_that_the_host_takes_mail() {
+async fn message_verdict_resets_setup_rejection_count() {
     let mut world = declared().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("MAIL", 2) => say("550 5.7.1 not this sender"),
         ("MAIL", _) => say("530 5.7.0 Authentication required"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.remote("next.test", script).await;
     let node = world.node(world.config()).await;
     for tenant in ["one", "two", "three", "four", "five"] {
-        let id = of_tenant(&world, "d.test", tenant);
+        let id = append_for_tenant(&world, "d.test", tenant);
         world.queue.results(id, 0).await;
     }
     assert_eq!(remote.count("MAIL"), 5);
     assert!(world.queue.state.lock().unwrap().busy.is_empty());
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
@@ -181,10 +181,10 @@ async fn a_host_that_allows_few_connections_gets_all_mail_over_them() {
 
 async fn few_connections(full_at_mail: bool) {
     const MESSAGES: usize = 100;
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let slow = |verb: &str, _: usize| match verb {
         "DOT" => Action::Late(Duration::from_millis(10)),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.domain("d.test", slow).await;
     {
@@ -196,18 +196,18 @@ async fn few_connections(full_at_mail: bool) {
     let node = world.node(world.config()).await;
     for id in ids {
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results[0]).0, Verdict::Delivered, "{results:?}");
+        assert_eq!(summarize(&results[0]).0, Verdict::Delivered, "{results:?}");
     }
     assert_eq!(remote.taken().len(), MESSAGES);
-    let refused = remote.seen.lock().unwrap().turned_away;
+    let refused = remote.seen.lock().unwrap().rejected_connections;
     assert!((1..30).contains(&refused), "{refused} connections too many");
     assert!(world.queue.state.lock().unwrap().busy.is_empty());
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn later_holds_for_all_addresses_of_a_host() {
-    let mut world = World::new().await;
+async fn deferral_applies_to_all_addresses_of_a_host() {
+    let mut world = TestEnv::new().await;
     let mut cases = Vec::new();
     for (number, (verb, line, asked)) in [
         ("CONNECT", "421 4.7.0 too many connections", 1),
@@ -225,7 +225,7 @@ async fn later_holds_for_all_addresses_of_a_host() {
         world.mx(&domain, &[(1, &host)]);
         let script = move |at: &str, _: usize| match at == verb {
             true => say(line),
-            false => Action::Good,
+            false => Action::Normal,
         };
         let both = [
             world.remote(&host, script).await,
@@ -244,16 +244,16 @@ async fn later_holds_for_all_addresses_of_a_host() {
     let node = world.node(world.config()).await;
     for (line, asked, id, both) in cases {
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results[0]).0, Verdict::Deferred, "{line}");
+        assert_eq!(summarize(&results[0]).0, Verdict::Deferred, "{line}");
         let connections = both.iter().map(|remote| remote.count("CONNECT"));
         assert_eq!(connections.sum::<usize>(), asked, "{line}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_that_refuses_ipv6_senders_is_asked_over_ipv4() {
-    const SAID: [(&str, Verdict); 3] = [
+async fn ipv6_rejection_falls_back_to_ipv4() {
+    const REPLIES: [(&str, Verdict); 3] = [
         (
             "550 5.7.25 the sending address has no PTR record",
             Verdict::Delivered,
@@ -261,24 +261,24 @@ async fn a_host_that_refuses_ipv6_senders_is_asked_over_ipv4() {
         ("550 5.7.1 spam", Verdict::Failed),
         ("451 4.7.1 greylisted", Verdict::Deferred),
     ];
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let six = std::net::SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), world.port);
     if tokio::net::TcpListener::bind(six).await.is_err() {
         // This machine has no IPv6.
         return;
     }
     let script = |verb: &str, nth: usize| match verb {
-        "DOT" => say(SAID[nth].0),
+        "DOT" => say(REPLIES[nth].0),
         // After one recipient of each of those.
-        "RCPT" if nth == SAID.len() => say("550 5.1.1 nobody"),
-        "RCPT" if nth > SAID.len() => say(SAID[0].0),
-        _ => Action::Good,
+        "RCPT" if nth == REPLIES.len() => say("550 5.1.1 nobody"),
+        "RCPT" if nth > REPLIES.len() => say(REPLIES[0].0),
+        _ => Action::Normal,
     };
     let remote = Remote::start(six, script).await;
     let node = world.node(world.config()).await;
-    for (number, (line, verdict)) in SAID.into_iter().enumerate() {
+    for (number, (line, verdict)) in REPLIES.into_iter().enumerate() {
         let domain = format!("d{number}.test");
-        let four = world.domain(&domain, |_, _| Action::Good).await;
+        let four = world.domain(&domain, |_, _| Action::Normal).await;
         let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
         world.dns.set_addresses(&format!("mx.{domain}"), found);
         let id = world.queue.append(&domain, &["a"], "x\r\n");
@@ -287,7 +287,7 @@ async fn a_host_that_refuses_ipv6_senders_is_asked_over_ipv4() {
         assert_eq!(remote.count("DOT"), number + 1, "{line}");
     }
     // One recipient is unknown, and the other one's mail is refused for the address alone.
-    let four = world.domain("each.test", |_, _| Action::Good).await;
+    let four = world.domain("each.test", |_, _| Action::Normal).await;
     let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
     world.dns.set_addresses("mx.each.test", found);
     let id = world.queue.append("each.test", &["nobody", "b"], "x\r\n");
@@ -298,5 +298,5 @@ async fn a_host_that_refuses_ipv6_senders_is_asked_over_ipv4() {
         verdicts,
         "{results:?}"
     );
-    node.leave().await;
+    node.shut_down().await;
 }

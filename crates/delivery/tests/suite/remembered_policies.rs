@@ -9,13 +9,13 @@ use proto::v1::Verdict;
 
 use crate::support::eventually;
 use crate::support::policies::Expected::{Clear, Secured, Waits};
-use crate::support::policies::{BODY, Protected, policy, served};
+use crate::support::policies::{BODY, TlsPolicyEnv, ok_response, policy};
 use crate::support::remote::{Action, Remote, say};
 
 const HOUR_MS: u64 = 3_600_000;
 
 fn good(_: &str, _: usize) -> Action {
-    Action::Good
+    Action::Normal
 }
 
 fn now_ms() -> u64 {
@@ -24,7 +24,7 @@ fn now_ms() -> u64 {
 }
 
 /// What another node has stored so many hours ago: a policy with the id 1 that holds for a day.
-fn store(all: &Protected, domain: &str, hours: u64) {
+fn store(all: &TlsPolicyEnv, domain: &str, hours: u64) {
     let at = now_ms() - hours * HOUR_MS;
     let value = format!("1 {at}\n{}", policy("enforce", &format!("mx.{domain}")));
     let records = &mut all.world.queue.state.lock().unwrap().records;
@@ -32,7 +32,7 @@ fn store(all: &Protected, domain: &str, hours: u64) {
 }
 
 /// The queue's copy, and when it expires.
-fn stored(all: &Protected, domain: &str) -> Option<(String, u64)> {
+fn stored(all: &TlsPolicyEnv, domain: &str) -> Option<(String, u64)> {
     let records = &all.world.queue.state.lock().unwrap().records;
     let (value, expires_ms) = records.get(format!("mta-sts/{domain}").as_bytes())?;
     Some((String::from_utf8(value.to_vec()).unwrap(), *expires_ms))
@@ -41,7 +41,7 @@ fn stored(all: &Protected, domain: &str) -> Option<(String, u64)> {
 #[tokio::test]
 async fn two_domains_that_share_a_host_each_have_their_own_policy() {
     for has_certificate in [true, false] {
-        let mut all = Protected::new().await;
+        let mut all = TlsPolicyEnv::new().await;
         let name = if has_certificate {
             "mx.shared.test"
         } else {
@@ -81,13 +81,13 @@ async fn two_domains_that_share_a_host_each_have_their_own_policy() {
                 vec![0, 0]
             }
         );
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn a_policy_that_appears_holds_for_mail_that_waits_at_a_connection_in_clear() {
-    let mut all = Protected::new().await;
+async fn new_policy_applies_to_mail_queued_for_plaintext() {
+    let mut all = TlsPolicyEnv::new().await;
     let is_busy = Arc::new(AtomicBool::new(true));
     let busy = is_busy.clone();
     // One deferral makes the node look the domain up again; then slow mail of another domain keeps the only connection busy.
@@ -95,7 +95,7 @@ async fn a_policy_that_appears_holds_for_mail_that_waits_at_a_connection_in_clea
         ("RCPT", 0) => Action::Late(Duration::from_millis(300)),
         ("DOT", 0) => say("451 4.3.0 later"),
         ("DOT", _) if busy.load(Ordering::Relaxed) => Action::Late(Duration::from_millis(100)),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = all.world.domain("a.test", script).await;
     all.world.mx("b.test", &[(10, "mx.a.test")]);
@@ -135,12 +135,12 @@ async fn a_policy_that_appears_holds_for_mail_that_waits_at_a_connection_in_clea
     })
     .await;
     assert!(remote.taken().iter().all(|taken| taken.to == ["a@b.test"]));
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_second_node_remembers_the_policy_when_record_and_policy_host_are_blocked() {
-    let mut all = Protected::new().await;
+async fn second_node_uses_stored_policy_when_fetch_is_blocked() {
+    let mut all = TlsPolicyEnv::new().await;
     all.world.mx("a.test", &[(10, "mx.a.test")]);
     let host = all.publish("a.test", "enforce", "mx.a.test").await;
     let real = all
@@ -150,7 +150,7 @@ async fn a_second_node_remembers_the_policy_when_record_and_policy_host_are_bloc
     Secured("MTA-STS enforce").check("first", &all.send("a.test").await, &real);
     let (_, expires_ms) = eventually("the copy", || stored(&all, "a.test")).await;
     assert!(expires_ms.abs_diff(now_ms() + 24 * HOUR_MS) < 60_000);
-    node.leave().await;
+    node.shut_down().await;
 
     all.world.dns.set_txt("_mta-sts.a.test", Answer::NoDomain);
     all.world
@@ -162,12 +162,12 @@ async fn a_second_node_remembers_the_policy_when_record_and_policy_host_are_bloc
     let node = all.world.node(config).await;
     Waits("4.7.4", &["MTA-STS"]).check("second", &all.send("a.test").await, &forged);
     assert_eq!(host.fetches(), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_stored_policy_holds_until_it_expires_and_is_renewed_before() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     let node = all.world.node(all.config()).await;
     let waits = Waits("4.7.4", &["MTA-STS"]);
 
@@ -178,7 +178,7 @@ async fn a_stored_policy_holds_until_it_expires_and_is_renewed_before() {
     let remote = all.world.domain("unfetched.test", good).await;
     store(&all, "unfetched.test", 1);
     let host = all.publish("unfetched.test", "none", "else.test").await;
-    host.answers("HTTP/1.1 500 Broken\r\nContent-Length: 0\r\n\r\n");
+    host.set_response("HTTP/1.1 500 Broken\r\nContent-Length: 0\r\n\r\n");
     all.announce("unfetched.test", "2");
     waits.check("unfetched", &all.send("unfetched.test").await, &remote);
     assert_eq!(host.fetches(), 1);
@@ -190,27 +190,27 @@ async fn a_stored_policy_holds_until_it_expires_and_is_renewed_before() {
     waits.check("old", &all.send("old.test").await, &remote);
     let is_renewed = |(_, expires_ms): &(String, u64)| *expires_ms > now_ms() + 23 * HOUR_MS;
     eventually("renewed", || stored(&all, "old.test").filter(is_renewed)).await;
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn a_new_id_brings_the_new_policy_at_the_next_attempt() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     let remote = all.world.domain("a.test", good).await;
     let host = all.publish("a.test", "enforce", "mx.a.test").await;
     let node = all.world.node(all.config()).await;
     Waits("4.7.4", &["MTA-STS"]).check("before", &all.send("a.test").await, &remote);
-    host.answers(&served(&policy("none", "mx.a.test")));
+    host.set_response(&ok_response(&policy("none", "mx.a.test")));
     all.announce("a.test", "2");
     Clear("taken").check("after", &all.send("a.test").await, &remote);
     let is_new = |(value, _): &(String, u64)| value.contains("mode: none");
     eventually("the new copy", || stored(&all, "a.test").filter(is_new)).await;
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn many_messages_cost_one_read_for_each_domain_and_one_fetch() {
-    let mut all = Protected::new().await;
+    let mut all = TlsPolicyEnv::new().await;
     all.world.domain("open.test", good).await;
     all.world.mx("strict.test", &[(10, "mx.strict.test")]);
     all.host("mx.strict.test", Some(&all.ca.issue("mx.strict.test")))
@@ -237,27 +237,27 @@ async fn many_messages_cost_one_read_for_each_domain_and_one_fetch() {
         ),
         (1, 2)
     );
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_queue_that_refuses_records_keeps_no_node_from_its_policy() {
-    let mut all = Protected::new().await;
+async fn policy_applies_when_queue_cannot_store_it() {
+    let mut all = TlsPolicyEnv::new().await;
     all.world.queue.state.lock().unwrap().refuses_records = true;
     let remote = all.world.domain("a.test", good).await;
     all.publish("a.test", "enforce", "mx.a.test").await;
     let node = all.world.node(all.config()).await;
     Waits("4.7.4", &["MTA-STS"]).check("a.test", &all.send("a.test").await, &remote);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_host_that_stops_offering_starttls_gets_its_mail_and_the_result_says_so() {
-    let mut all = Protected::new().await;
+async fn starttls_downgrade_is_noted_in_result() {
+    let mut all = TlsPolicyEnv::new().await;
     let chain = all.ca.issue("mx.a.test");
     let script = |verb: &str, nth| match (verb, nth) {
         ("EHLO", 2) => say("250 remote.test"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     all.world.mx("a.test", &[(10, "mx.a.test")]);
     let address = all.world.address("mx.a.test");
@@ -268,5 +268,5 @@ async fn a_host_that_stops_offering_starttls_gets_its_mail_and_the_result_says_s
     assert_eq!(all.send("a.test").await.text, "2.0.0 taken");
     let text = "2.0.0 taken (sent in clear: the host offered STARTTLS before and no longer does)";
     assert_eq!(all.send("a.test").await.text, text);
-    node.leave().await;
+    node.shut_down().await;
 }

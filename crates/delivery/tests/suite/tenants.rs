@@ -7,12 +7,12 @@ use proto::v1::Verdict::{Deferred, Delivered};
 use resource::{Catalog, Documents};
 
 use crate::support::remote::{Action, say};
-use crate::support::{World, verdicts};
+use crate::support::{TestEnv, verdicts};
 
 const BODY: &str = "From: <sender@example.com>\r\n\r\nbody\r\n";
 
 fn good(_: &str, _: usize) -> Action {
-    Action::Good
+    Action::Normal
 }
 
 fn resource(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
@@ -41,8 +41,8 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         + &domain("other", "pay", "domain: pay.shop.example, inbound: {}");
     let removed = domain("default", "old", "domain: old.example, outbound: {}")
         + &domain("other", "was", "domain: was.shop.example, inbound: {}");
-    let mut world = World::new().await;
-    world.catalog = catalog(kept.clone()).after(&catalog(kept + &removed), REMOVED_MS);
+    let mut world = TestEnv::new().await;
+    world.catalog = catalog(kept.clone()).carry_over_from(&catalog(kept + &removed), REMOVED_MS);
     let mut keys = SigningKeys::default();
     for domain in ["*.shop.example", "old.example"] {
         let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
@@ -51,7 +51,7 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
     }
     world.keys = Arc::new(keys);
     world.domain("a.test", good).await;
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     let (before, after, late) = (REMOVED_MS - 1, REMOVED_MS + 1, 2 * REMOVED_MS);
     // An empty sender stands for a bounce.
     for (author, sender, arrived_ms, is_signed) in [
@@ -83,12 +83,12 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         let signed = !result.dkim_selectors.is_empty();
         assert_eq!(signed, is_signed, "{author} from {sender} at {arrived_ms}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
 async fn mail_waits_while_the_smart_hosts_sender_is_another_tenants() {
-    let mut world = World::new().await;
+    let mut world = TestEnv::new().await;
     let provider = world.remote("one.test", good).await;
     // Applied one by one, so no check saw both.
     let mut documents = Documents::default();
@@ -103,20 +103,23 @@ async fn mail_waits_while_the_smart_hosts_sender_is_another_tenants() {
     ] {
         let compiled = resource::compile_dir(vec![("t.yaml".into(), text)]).unwrap();
         let all = compiled.documents.into_iter();
-        assert_eq!(documents.take(all.map(|one| (one.key, one.body)), []), []);
+        assert_eq!(
+            documents.apply_changes(all.map(|one| (one.key, one.body)), []),
+            []
+        );
     }
     world.catalog = documents.catalog(&Catalog::default());
-    let node = world.node(world.patient_config()).await;
+    let node = world.node(world.long_timeout_config()).await;
     let id = world.queue.append("d.test", &["a"], BODY);
     let results = world.queue.results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred]);
     assert!(results[0].text.contains("another tenant"), "{results:?}");
     assert_eq!(provider.count("MAIL"), 0);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_restriction_of_private_addresses_spares_only_the_pools_smart_hosts() {
+async fn next_hop_networks_exempts_only_pool_smart_hosts() {
     let cluster = resource(
         "RelayCluster",
         "default",
@@ -131,11 +134,11 @@ async fn a_restriction_of_private_addresses_spares_only_the_pools_smart_hosts() 
         (resource("RelayDomain", "default", "d", target), Deferred),
         (resource("DeliveryPool", "default", "out", pool), Delivered),
     ] {
-        let mut world = World::new().await;
+        let mut world = TestEnv::new().await;
         world.declare(&format!("{cluster}{route}"));
         world.mx("d.test", &[(10, "one.test")]);
         let server = world.remote("one.test", good).await;
-        let node = world.node(world.patient_config()).await;
+        let node = world.node(world.long_timeout_config()).await;
         let id = world.queue.append("d.test", &["a"], BODY);
         let results = world.queue.results(id, 0).await;
         assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
@@ -143,12 +146,12 @@ async fn a_restriction_of_private_addresses_spares_only_the_pools_smart_hosts() 
             assert!(results[0].text.contains("nextHopNetworks"), "{results:?}");
             assert_eq!(server.seen.lock().unwrap().connections, 0);
         }
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn no_route_leads_into_our_own_relay_and_another_postroad_gets_its_mail() {
+async fn loop_detection_blocks_own_cluster_but_not_others() {
     // The first is the cluster id of the fake queue. An edge that is starting has none.
     let clusters = [
         (vec![9; 16], Deferred),
@@ -164,7 +167,7 @@ async fn no_route_leads_into_our_own_relay_and_another_postroad_gets_its_mail() 
     ];
     for (cluster_id, verdict) in clusters {
         for (route, known_verb) in routes.clone() {
-            let mut world = World::new().await;
+            let mut world = TestEnv::new().await;
             world.declare(&route);
             world.mx("d.test", &[(10, "one.test")]);
             let mark = mail::RelayMark::new(&cluster_id);
@@ -172,10 +175,10 @@ async fn no_route_leads_into_our_own_relay_and_another_postroad_gets_its_mail() 
             let script = move |verb: &str, _: usize| match verb {
                 _ if verb == known_verb => say(&hello),
                 "EHLO" => say("502 unknown command"),
-                _ => Action::Good,
+                _ => Action::Normal,
             };
             let server = world.remote("one.test", script).await;
-            let node = world.node(world.patient_config()).await;
+            let node = world.node(world.long_timeout_config()).await;
             let id = world.queue.append("d.test", &["a"], BODY);
             let results = world.queue.results(id, 0).await;
             assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
@@ -183,7 +186,7 @@ async fn no_route_leads_into_our_own_relay_and_another_postroad_gets_its_mail() 
                 assert_eq!(results[0].enhanced, "4.4.6", "{route}");
                 assert_eq!(server.count("MAIL"), 0, "{route}");
             }
-            node.leave().await;
+            node.shut_down().await;
         }
     }
 }

@@ -5,17 +5,17 @@ use std::time::Duration;
 use proto::v1::Verdict;
 
 use crate::support::remote::{Action, say};
-use crate::support::{Certificate, World};
+use crate::support::{Certificate, TestEnv};
 
 const BODY: &str = "Subject: x\r\n\r\nbody\r\n";
 
 fn good(_: &str, _: usize) -> Action {
-    Action::Good
+    Action::Normal
 }
 
 #[tokio::test]
-async fn starttls_is_used_where_it_is_offered_whatever_the_certificate() {
-    let mut world = World::new().await;
+async fn opportunistic_tls_accepts_any_certificate() {
+    let mut world = TestEnv::new().await;
     let remote = world
         .tls_domain("a.test", &Certificate::of("else.test"), good)
         .await;
@@ -36,29 +36,29 @@ async fn starttls_is_used_where_it_is_offered_whatever_the_certificate() {
     taken.sort_by_key(|taken| taken.body.len());
     assert!(taken.iter().all(|taken| taken.tls));
     assert_eq!(taken[1].body, large.as_bytes());
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn after_a_handshake_that_fails_one_connection_is_in_clear_and_the_next_one_tries_again() {
+async fn failed_handshake_falls_back_to_plaintext_for_one_connection() {
     // What the host does instead of TLS.
     for (at, what) in [
         // It offers TLS, and says that it has none, or nothing.
         ("STARTTLS", say("421 4.7.0 TLS not available")),
-        ("STARTTLS", Action::Die),
+        ("STARTTLS", Action::Disconnect),
         // It says that it is ready, and hangs up.
-        ("TLS", Action::Die),
+        ("TLS", Action::Disconnect),
         // It shakes hands, and then does not like us.
-        ("EHLO", Action::Die),
+        ("EHLO", Action::Disconnect),
     ] {
-        let mut world = World::new().await;
+        let mut world = TestEnv::new().await;
         let second = at == "EHLO";
         let remote = world
             .tls_domain("a.test", &Certificate::of("mx.a.test"), move |verb, nth| {
                 // The first EHLO is in clear.
                 match verb == at && nth == usize::from(second) {
                     true => what.clone(),
-                    false => Action::Good,
+                    false => Action::Normal,
                 }
             })
             .await;
@@ -75,16 +75,16 @@ async fn after_a_handshake_that_fails_one_connection_is_in_clear_and_the_next_on
             (2, vec![false, true]),
             "{at}"
         );
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn a_host_without_our_tls_that_takes_nothing_in_clear_gets_nothing_and_is_named() {
+async fn defers_when_host_requires_unsupported_tls_version() {
     // A fatal alert, protocol_version: all that a host of TLS 1.0 says to us.
     const ALERT: &str = "\x15\x03\x01\x00\x02\x02\x46";
     for refuses_at in ["EHLO", "MAIL", "RCPT"] {
-        let mut world = World::new().await;
+        let mut world = TestEnv::new().await;
         let remote = world
             .tls_domain("a.test", &Certificate::of("mx.a.test"), move |verb, nth| {
                 // The first EHLO is the one before STARTTLS.
@@ -99,7 +99,7 @@ async fn a_host_without_our_tls_that_takes_nothing_in_clear_gets_nothing_and_is_
                     _ if refuses_at == verb && verb != "EHLO" => {
                         say("550 5.7.1 Encryption required")
                     }
-                    _ => Action::Good,
+                    _ => Action::Normal,
                 }
             })
             .await;
@@ -121,20 +121,20 @@ async fn a_host_without_our_tls_that_takes_nothing_in_clear_gets_nothing_and_is_
             assert!(result.text.contains(part), "{refuses_at}: {result:?}");
         }
         assert!(remote.taken().is_empty());
-        node.leave().await;
+        node.shut_down().await;
     }
 }
 
 #[tokio::test]
-async fn a_host_that_takes_starttls_back_gets_the_mail_over_the_same_connection() {
-    let mut world = World::new().await;
+async fn rejected_starttls_continues_on_same_connection() {
+    let mut world = TestEnv::new().await;
     let remote = world
         .tls_domain(
             "a.test",
             &Certificate::of("mx.a.test"),
             |verb, _| match verb {
                 "STARTTLS" => say("454 4.7.0 no TLS today"),
-                _ => Action::Good,
+                _ => Action::Normal,
             },
         )
         .await;
@@ -143,12 +143,12 @@ async fn a_host_that_takes_starttls_back_gets_the_mail_over_the_same_connection(
     let results = world.queue.results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     assert_eq!(remote.count("CONNECT"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_connection_under_tls_is_kept_for_the_next_message() {
-    let mut world = World::new().await;
+async fn tls_connection_is_reused() {
+    let mut world = TestEnv::new().await;
     let remote = world
         .tls_domain("a.test", &Certificate::of("mx.a.test"), good)
         .await;
@@ -160,12 +160,12 @@ async fn a_connection_under_tls_is_kept_for_the_next_message() {
         world.queue.results(id, 0).await;
     }
     assert_eq!(remote.count("CONNECT"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn encrypted_takes_any_certificate_and_never_goes_in_clear() {
-    let mut world = World::new().await;
+async fn encrypted_mode_accepts_any_certificate_but_not_plaintext() {
+    let mut world = TestEnv::new().await;
     let port = world.port;
     let domain = |name: &str| {
         format!(
@@ -180,8 +180,8 @@ async fn encrypted_takes_any_certificate_and_never_goes_in_clear() {
     let clear = world.domain("clear.test", good).await;
     let broken = world
         .tls_domain("broken.test", &other, |verb, _| match verb {
-            "TLS" => Action::Die,
-            _ => Action::Good,
+            "TLS" => Action::Disconnect,
+            _ => Action::Normal,
         })
         .await;
     let node = world.node(world.config()).await;
@@ -199,11 +199,11 @@ async fn encrypted_takes_any_certificate_and_never_goes_in_clear() {
         assert_eq!(results[0].enhanced, enhanced, "{results:?}");
         assert_eq!(remote.count("MAIL"), 0);
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// `required.test` and `wrong.test` are given to their hosts with TLS that is required.
-const DECLARED: &str = "\
+const RELAY_DOMAINS: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: required}
@@ -231,9 +231,9 @@ spec: {domain: off.test, inbound: {targets: [{host: mx.off.test, port: PORT, tls
 ";
 
 #[tokio::test]
-async fn required_tls_wants_a_known_certificate_of_the_host_and_never_falls_back() {
-    let mut world = World::new().await;
-    let declared = DECLARED.replace("PORT", &world.port.to_string());
+async fn required_tls_verifies_certificate_and_never_falls_back() {
+    let mut world = TestEnv::new().await;
+    let declared = RELAY_DOMAINS.replace("PORT", &world.port.to_string());
     world.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
     let known = Certificate::of("mx.required.test");
     let right = world.tls_domain("required.test", &known, good).await;
@@ -281,5 +281,5 @@ async fn required_tls_wants_a_known_certificate_of_the_host_and_never_falls_back
     let results = world.queue.results(id, 0).await;
     assert_eq!(results[0].tls, "", "{results:?}");
     assert_eq!(off.count("STARTTLS"), 0);
-    node.leave().await;
+    node.shut_down().await;
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use proto::v1::RecipientResult;
 
-use crate::support::remote::{Action, Taken, say};
-use crate::support::{World, eventually};
+use crate::support::remote::{AcceptedMessage, Action, say};
+use crate::support::{TestEnv, eventually};
 
 /// Verdict and code of each; `?` when ambiguous.
-fn words(results: &[RecipientResult]) -> Vec<String> {
+fn summaries(results: &[RecipientResult]) -> Vec<String> {
     let word = |result: &RecipientResult| {
         let ambiguous = if result.ambiguous { "?" } else { "" };
         format!("{:?}{ambiguous} {}", result.verdict(), result.code)
@@ -20,7 +20,7 @@ fn words(results: &[RecipientResult]) -> Vec<String> {
 fn at(numbers: &'static [usize], line: &'static str) -> impl Fn(&str, usize) -> Action {
     move |verb, nth| match verb == "RCPT" && numbers.contains(&nth) {
         true => say(line),
-        false => Action::Good,
+        false => Action::Normal,
     }
 }
 
@@ -28,8 +28,8 @@ const TOO_MANY: &str = "452 4.5.3 too many recipients";
 const BODY: &str = "Subject: x\r\n\r\n.\r\n";
 
 #[tokio::test]
-async fn who_was_one_too_many_follows_at_once_over_the_same_connection() {
-    let mut world = World::new().await;
+async fn excess_recipients_are_sent_at_once_on_same_connection() {
+    let mut world = TestEnv::new().await;
     // Two in a transaction: a b | c d | e. Some hosts give no enhanced code, and some the code of old.
     let mut remotes = Vec::new();
     for (number, line) in [
@@ -53,12 +53,12 @@ async fn who_was_one_too_many_follows_at_once_over_the_same_connection() {
     let node = world.node(world.config()).await;
     for (domain, remote, id) in remotes {
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results), ["Delivered 250"; 5], "{results:?}");
+        assert_eq!(summaries(&results), ["Delivered 250"; 5], "{results:?}");
         let numbers: Vec<_> = results.iter().map(|result| result.recipient).collect();
         assert_eq!(numbers, [0, 1, 2, 3, 4]);
         let taken = remote.taken();
         let at = format!("@{domain}");
-        let to = |taken: &Taken| taken.to.join(" ").replace(&at, "");
+        let to = |taken: &AcceptedMessage| taken.to.join(" ").replace(&at, "");
         let to: Vec<_> = taken.iter().map(to).collect();
         assert_eq!(to, ["a b", "c d", "e"]);
         assert!(taken.iter().all(|taken| taken.connection == 0));
@@ -66,12 +66,12 @@ async fn who_was_one_too_many_follows_at_once_over_the_same_connection() {
         assert_eq!(remote.count("EHLO"), 1);
     }
     assert_eq!(world.queue.state.lock().unwrap().settled.len(), 6);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn without_progress_the_others_wait_for_their_retry() {
-    let mut world = World::new().await;
+async fn remaining_recipients_are_deferred_without_progress() {
+    let mut world = TestEnv::new().await;
     // RCPTs that are refused and how, the results, and how many transactions there were.
     let table: [(&[usize], &str, [&str; 3], usize); 5] = [
         // The second transaction has room for nobody.
@@ -118,15 +118,15 @@ async fn without_progress_the_others_wait_for_their_retry() {
     let node = world.node(world.config()).await;
     for (id, remote, expected, transactions) in cases {
         let results = world.queue.results(id, 0).await;
-        assert_eq!(words(&results), expected, "{results:?}");
+        assert_eq!(summaries(&results), expected, "{results:?}");
         assert_eq!(remote.count("MAIL"), transactions, "{results:?}");
     }
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn what_befalls_the_second_transaction_takes_nothing_from_the_first() {
-    let mut world = World::new().await;
+async fn second_transaction_failure_keeps_first_result() {
+    let mut world = TestEnv::new().await;
     // What happens where in the second transaction, and the result of who was too many.
     let table = [
         ("MAIL", say("451 4.3.0 busy"), "Deferred 451"),
@@ -135,9 +135,9 @@ async fn what_befalls_the_second_transaction_takes_nothing_from_the_first() {
         ("MAIL", say("550 5.7.1 not you"), "Deferred 550"),
         ("DATA", say("451 4.3.0 busy"), "Deferred 451"),
         ("DOT", say("554 5.7.1 spam"), "Failed 554"),
-        ("MAIL", Action::Die, "Deferred 0"),
+        ("MAIL", Action::Disconnect, "Deferred 0"),
         ("DATA", Action::Hang, "Deferred 0"),
-        ("DOT", Action::Die, "Deferred? 0"),
+        ("DOT", Action::Disconnect, "Deferred? 0"),
     ];
     let mut cases = Vec::new();
     for (number, (verb, action, expected)) in table.into_iter().enumerate() {
@@ -149,58 +149,60 @@ async fn what_befalls_the_second_transaction_takes_nothing_from_the_first() {
         let script = move |at: &str, nth: usize| match (at, nth) {
             ("RCPT", 1) => say(TOO_MANY),
             (at, 1) if at == verb => action.clone(),
-            _ => Action::Good,
+            _ => Action::Normal,
         };
         let remote = world.remote(&first, script).await;
-        let other = world.remote(&second, |_, _| Action::Good).await;
+        let other = world.remote(&second, |_, _| Action::Normal).await;
         let id = world.queue.append(&domain, &["a", "b"], "x\r\n");
         cases.push((case, expected, id, remote, other));
     }
     let node = world.node(world.config()).await;
     for (case, expected, id, remote, other) in cases {
         let results = world.queue.results(id, 0).await;
-        let got = words(&results);
+        let got = summaries(&results);
         assert_eq!(got, ["Delivered 250", expected], "{case}: {results:?}");
         assert_eq!(remote.taken().len(), 1, "{case}");
         assert_eq!(other.count("CONNECT"), 0, "{case}");
     }
     assert!(world.queue.state.lock().unwrap().released.is_empty());
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_transaction_that_fails_at_data_is_followed_by_no_other() {
-    let mut world = World::new().await;
+async fn no_second_transaction_after_data_failure() {
+    let mut world = TestEnv::new().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("RCPT", 1) => say(TOO_MANY),
         ("DATA", _) => say("451 4.3.0 busy"),
-        _ => Action::Good,
+        _ => Action::Normal,
     };
     let remote = world.domain("d.test", script).await;
     let node = world.node(world.config()).await;
     let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
     let results = world.queue.results(id, 0).await;
-    assert_eq!(words(&results), ["Deferred 451", "Deferred 452"]);
+    assert_eq!(summaries(&results), ["Deferred 451", "Deferred 452"]);
     assert_eq!(remote.count("MAIL"), 1);
-    node.leave().await;
+    node.shut_down().await;
 }
 
 /// The host takes one recipient; what it does in the second transaction is the test's.
-fn one_at_first(verb: &'static str, action: Action) -> impl Fn(&str, usize) -> Action {
+fn accept_one_recipient_then(verb: &'static str, action: Action) -> impl Fn(&str, usize) -> Action {
     move |at, nth| match (at, nth) {
         ("RCPT", 1) => say(TOO_MANY),
         (at, 1) if at == verb => action.clone(),
-        _ => Action::Good,
+        _ => Action::Normal,
     }
 }
 
 #[tokio::test]
-async fn a_node_that_falls_silent_in_the_second_transaction_settles_the_first() {
-    let mut world = World::new().await;
+async fn fencing_during_second_transaction_settles_first() {
+    let mut world = TestEnv::new().await;
     let late = Action::Late(Duration::from_millis(2_500));
-    let remote = world.domain("d.test", one_at_first("DATA", late)).await;
+    let remote = world
+        .domain("d.test", accept_one_recipient_then("DATA", late))
+        .await;
     let mut config = world.config();
-    (config.keepalive_every, config.fence_after) =
+    (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(100), Duration::from_millis(1_500));
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(10);
@@ -208,22 +210,22 @@ async fn a_node_that_falls_silent_in_the_second_transaction_settles_the_first() 
     let node = world.node(config).await;
     let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 2).then_some(())).await;
-    world.queue.state.lock().unwrap().mute = true;
+    world.queue.state.lock().unwrap().ignores_sessions = true;
     let results = world.queue.results(id, 0).await;
-    assert_eq!(words(&results), ["Delivered 250", "Deferred 0"]);
+    assert_eq!(summaries(&results), ["Delivered 250", "Deferred 0"]);
     assert_eq!(remote.count("DOT"), 1, "no second one");
     assert!(world.queue.state.lock().unwrap().released.is_empty());
-    node.leave().await;
+    node.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_node_that_dies_in_the_second_transaction_knows_of_the_first() {
-    let mut world = World::new().await;
+async fn crash_during_second_transaction_recovers_first_result() {
+    let mut world = TestEnv::new().await;
     let mut cases = Vec::new();
     for (verb, expected) in [("DATA", "Deferred 452"), ("DOT", "Deferred? 0")] {
         let domain = format!("{}.test", verb.to_lowercase());
         let remote = world
-            .domain(&domain, one_at_first(verb, Action::Hang))
+            .domain(&domain, accept_one_recipient_then(verb, Action::Hang))
             .await;
         cases.push((verb, domain, remote, expected));
     }
@@ -254,17 +256,17 @@ async fn a_node_that_dies_in_the_second_transaction_knows_of_the_first() {
         .await;
     for (verb, remote, id, expected) in sent {
         let results = world.queue.results(id, 0).await;
-        let got = words(&results);
+        let got = summaries(&results);
         assert_eq!(got, ["Delivered 250", expected], "{verb}: {results:?}");
         assert_eq!(remote.taken().len(), 1, "{verb}");
     }
-    again.leave().await;
+    again.shut_down().await;
 }
 
 #[tokio::test]
-async fn a_leaving_node_whose_time_is_over_settles_the_first_transaction() {
-    let mut world = World::new().await;
-    let script = one_at_first("DATA", Action::Hang);
+async fn drain_timeout_settles_first_transaction() {
+    let mut world = TestEnv::new().await;
+    let script = accept_one_recipient_then("DATA", Action::Hang);
     let remote = world.domain("d.test", script).await;
     let mut config = world.config();
     if let Some(settings) = &mut config.settings {
@@ -274,8 +276,8 @@ async fn a_leaving_node_whose_time_is_over_settles_the_first_transaction() {
     let node = world.node(config).await;
     let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 2).then_some(())).await;
-    node.leave().await;
+    node.shut_down().await;
     let results = world.queue.results(id, 0).await;
-    assert_eq!(words(&results), ["Delivered 250", "Deferred 452"]);
+    assert_eq!(summaries(&results), ["Delivered 250", "Deferred 452"]);
     assert!(world.queue.state.lock().unwrap().released.is_empty());
 }

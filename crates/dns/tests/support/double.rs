@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
 /// Octets of an answer over UDP to who does not know EDNS.
-const SHORT: usize = 512;
+const UDP_BYTES_MAX: usize = 512;
 
 /// What it says to one question; `None`: nothing.
 pub type Response = Option<Answer>;
@@ -50,14 +50,14 @@ pub fn records(lines: &[&str]) -> Response {
         };
         Record::from_rdata(name(owner), 60, data)
     };
-    say(ResponseCode::NoError, lines.iter().map(record).collect())
+    respond(ResponseCode::NoError, lines.iter().map(record).collect())
 }
 
 pub fn code(code: ResponseCode) -> Response {
-    say(code, Vec::new())
+    respond(code, Vec::new())
 }
 
-pub fn say(code: ResponseCode, records: Vec<Record>) -> Response {
+pub fn respond(code: ResponseCode, records: Vec<Record>) -> Response {
     Some(Answer {
         code,
         records,
@@ -70,34 +70,36 @@ pub fn say(code: ResponseCode, records: Vec<Record>) -> Response {
 
 type Script = Arc<dyn Fn(&str, bool) -> Response + Send + Sync>;
 
-pub struct Double {
+pub struct FakeNameServer {
     pub address: SocketAddr,
-    asked: Arc<Mutex<Vec<String>>>,
+    queries: Arc<Mutex<Vec<String>>>,
     _tasks: JoinSet<()>,
 }
 
-impl Double {
+impl FakeNameServer {
     /// The script gets the question, as `mx.example A`, and whether it came with EDNS.
-    pub async fn start(script: impl Fn(&str, bool) -> Response + Send + Sync + 'static) -> Double {
-        Double::new(0, true, Arc::new(script)).await
+    pub async fn start(
+        script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
+    ) -> FakeNameServer {
+        FakeNameServer::new(0, true, Arc::new(script)).await
     }
 
     /// The same at this port.
     pub async fn at(
         port: u16,
         script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
-    ) -> Double {
-        Double::new(port, true, Arc::new(script)).await
+    ) -> FakeNameServer {
+        FakeNameServer::new(port, true, Arc::new(script)).await
     }
 
     /// The same behind a firewall that lets no TCP through.
     pub async fn without_tcp(
         script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
-    ) -> Double {
-        Double::new(0, false, Arc::new(script)).await
+    ) -> FakeNameServer {
+        FakeNameServer::new(0, false, Arc::new(script)).await
     }
 
-    async fn new(port: u16, with_tcp: bool, script: Script) -> Double {
+    async fn new(port: u16, with_tcp: bool, script: Script) -> FakeNameServer {
         let (udp, tcp) = loop {
             let tcp = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
             if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
@@ -105,9 +107,9 @@ impl Double {
             }
         };
         let address = udp.local_addr().unwrap();
-        let asked = Arc::new(Mutex::new(Vec::new()));
+        let queries = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = JoinSet::new();
-        let (known, says) = (asked.clone(), script.clone());
+        let (known, says) = (queries.clone(), script.clone());
         tasks.spawn(async move {
             let mut packet = [0; 4096];
             loop {
@@ -118,14 +120,14 @@ impl Double {
                     let room = question
                         .edns
                         .as_ref()
-                        .map_or(SHORT, |edns| edns.max_payload().into());
+                        .map_or(UDP_BYTES_MAX, |edns| edns.max_payload().into());
                     if let Some(answer) = answer(&question, &known, &says, room).await {
                         udp.send_to(&answer, from).await.unwrap();
                     }
                 });
             }
         });
-        let known = asked.clone();
+        let known = queries.clone();
         tasks.spawn(async move {
             loop {
                 let (stream, _) = tcp.accept().await.unwrap();
@@ -134,25 +136,25 @@ impl Double {
                 }
             }
         });
-        Double {
+        FakeNameServer {
             address,
-            asked,
+            queries,
             _tasks: tasks,
         }
     }
 
     /// All questions since the last call, in order; one over TCP or with EDNS says so.
-    pub fn asked(&self) -> Vec<String> {
-        std::mem::take(&mut self.asked.lock().unwrap())
+    pub fn queries(&self) -> Vec<String> {
+        std::mem::take(&mut self.queries.lock().unwrap())
     }
 }
 
-async fn serve(mut stream: TcpStream, asked: Arc<Mutex<Vec<String>>>, script: Script) {
+async fn serve(mut stream: TcpStream, queries: Arc<Mutex<Vec<String>>>, script: Script) {
     let length = stream.read_u16().await.unwrap();
     let mut question = vec![0; length.into()];
     stream.read_exact(&mut question).await.unwrap();
     let question = Message::from_vec(&question).unwrap();
-    if let Some(answer) = answer(&question, &asked, &script, usize::MAX).await {
+    if let Some(answer) = answer(&question, &queries, &script, usize::MAX).await {
         stream
             .write_u16(answer.len().try_into().unwrap())
             .await
@@ -163,7 +165,7 @@ async fn serve(mut stream: TcpStream, asked: Arc<Mutex<Vec<String>>>, script: Sc
 
 async fn answer(
     question: &Message,
-    asked: &Mutex<Vec<String>>,
+    queries: &Mutex<Vec<String>>,
     script: &Script,
     room: usize,
 ) -> Option<Vec<u8>> {
@@ -176,24 +178,24 @@ async fn answer(
         (_, true) => " with EDNS",
         _ => "",
     };
-    asked.lock().unwrap().push(format!("{text}{way}"));
-    let said = script(&text, with_edns)?;
-    tokio::time::sleep(said.after).await;
+    queries.lock().unwrap().push(format!("{text}{way}"));
+    let response = script(&text, with_edns)?;
+    tokio::time::sleep(response.after).await;
     let mut answer = Message::new(
         question.metadata.id,
         MessageType::Response,
         question.metadata.op_code,
     );
-    answer.metadata.response_code = said.code;
-    answer.metadata.recursion_available = said.recursive;
-    answer.metadata.authoritative = said.authoritative;
-    answer.metadata.authentic_data = said.secure && question.metadata.authentic_data;
+    answer.metadata.response_code = response.code;
+    answer.metadata.recursion_available = response.recursive;
+    answer.metadata.authoritative = response.authoritative;
+    answer.metadata.authentic_data = response.secure && question.metadata.authentic_data;
     answer.add_query(query.clone());
     let mut cut = answer.clone();
-    answer.add_answers(said.records);
-    let octets = answer.to_vec().unwrap();
-    if octets.len() <= room {
-        return Some(octets);
+    answer.add_answers(response.records);
+    let bytes = answer.to_vec().unwrap();
+    if bytes.len() <= room {
+        return Some(bytes);
     }
     cut.metadata.truncation = true;
     Some(cut.to_vec().unwrap())

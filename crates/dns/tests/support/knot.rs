@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use free_port::free_port_on;
 
 /// It starts and loads in tenths of a second.
-const SOON: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Where Debian has it, for users whose PATH does not lead there.
 const PROGRAMS: [&str; 2] = ["knotd", "/usr/sbin/knotd"];
 /// Set by `tests/run --allow-missing`: what needs other programs is left out.
@@ -143,7 +143,7 @@ impl Knot {
             }
             let ended = self.process.try_wait().expect("its state");
             assert!(
-                ended.is_none() && start.elapsed() < SOON,
+                ended.is_none() && start.elapsed() < STARTUP_TIMEOUT,
                 "knotd on {} does not come up ({ended:?}): {out:?}",
                 self.listen
             );

@@ -103,7 +103,7 @@ async fn a_parent_without_a_record_is_not_aligned() {
 }
 
 #[tokio::test]
-async fn nothing_is_proposed_while_a_parent_gives_no_answer() {
+async fn nothing_is_proposed_when_parent_lookup_fails() {
     let zone = Scripted::new();
     zone.set_failing(PARENT, true);
     let finding = examine(zone, "news.eu.shop.example").await;

@@ -38,9 +38,9 @@ const FAULTS: &[Fault] = &[
     ("no MX record", Mx, Fail, "", |w| w.set(MX, &[])),
     ("a null MX", Mx, Fail, "", |w| w.set(MX, &["0 ."])),
     ("an address as MX", Mx, Fail, "", |w| w.set(MX, &["10 192.0.2.25."])),
-    ("an MX host without its final dot", Mx, Fail, "", |w| { w.set(MX, &["10 mail.shop.example.shop.example."]); both(w, "mail.shop.example.shop.example") }),
-    ("a second MX host that is gone", Mx, Warn, "", |w| { w.set(MX, &["10 mail.shop.example.", "20 old.shop.example."]); both(w, "old.shop.example") }),
-    ("the MX of the previous hoster", Mx, Warn, "", |w| { w.set(MX, &["10 mx.hoster.example."]); both(w, "mx.hoster.example") }),
+    ("an MX host without its final dot", Mx, Fail, "", |w| { w.set(MX, &["10 mail.shop.example.shop.example."]); add_policy_host(w, "mail.shop.example.shop.example") }),
+    ("a second MX host that is gone", Mx, Warn, "", |w| { w.set(MX, &["10 mail.shop.example.", "20 old.shop.example."]); add_policy_host(w, "old.shop.example") }),
+    ("the MX of the previous hoster", Mx, Warn, "", |w| { w.set(MX, &["10 mx.hoster.example."]); add_policy_host(w, "mx.hoster.example") }),
     ("no MTA-STS record", MtaSts, Warn, "mode: testing", |w| { w.set(STS, &[]); w.serve(None) }),
     ("a policy that no record announces", MtaSts, Warn, "v=STSv1", |w| w.set(STS, &[])),
     ("an MTA-STS id with hyphens", MtaSts, Fail, "", |w| w.set(STS, &["\"v=STSv1; id=2026-01-01\""])),
@@ -60,12 +60,12 @@ const FAULTS: &[Fault] = &[
 ];
 
 /// The policy names this host too, so that only the MX record is wrong.
-fn both(world: &World, host: &str) {
+fn add_policy_host(world: &World, host: &str) {
     world.serve(Some(&format!("{POLICY}mx: {host}\n")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn following_the_remedy_turns_each_fault_into_a_pass() {
+async fn applying_the_remedy_fixes_each_fault() {
     let Some(mut world) = World::start().await else {
         return;
     };
@@ -89,7 +89,7 @@ async fn following_the_remedy_turns_each_fault_into_a_pass() {
             "{what}: {findings:#?}"
         );
         println!("{what}: {}", findings[0].found);
-        world.follow(&findings);
+        world.apply_remedies(&findings);
         let after = world.examine().await;
         assert!(
             after.iter().all(|one| one.verdict == Pass),

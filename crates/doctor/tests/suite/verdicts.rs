@@ -8,12 +8,12 @@ use doctor::{Check, Finding};
 
 use crate::world::{DKIM, MX, RSA_1024, SPF, World};
 
-fn of(findings: &[Finding], check: Check) -> &Finding {
+fn finding_for(findings: &[Finding], check: Check) -> &Finding {
     findings.iter().find(|one| one.check == check).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_name_server_makes_every_check_unknown() {
+async fn unresponsive_name_server_makes_every_check_unknown() {
     let Some(world) = World::start().await else {
         return;
     };
@@ -21,8 +21,10 @@ async fn a_silent_name_server_makes_every_check_unknown() {
     by_name.subject.addresses.clear();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let resolver = || Resolver::with_name_servers(&[silent.local_addr().unwrap()]).unwrap();
-    let (given, derived) =
-        tokio::join!(world.examine_by(resolver()), by_name.examine_by(resolver()));
+    let (given, derived) = tokio::join!(
+        world.examine_with_resolver(resolver()),
+        by_name.examine_with_resolver(resolver())
+    );
     assert_eq!((given.len(), derived.len()), (8, 7));
     for one in given.iter().chain(&derived) {
         assert_eq!(one.verdict, Unknown, "{one:?}");
@@ -31,7 +33,7 @@ async fn a_silent_name_server_makes_every_check_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_answer_at_a_second_step_is_unknown_too() {
+async fn failed_follow_up_lookup_is_unknown() {
     let Some(world) = World::start().await else {
         return;
     };
@@ -57,13 +59,16 @@ async fn no_answer_at_a_second_step_is_unknown_too() {
         "s1._domainkey.shop.example",
         Answer::TempFail("SERVFAIL".into()),
     );
-    for one in world.examine_by(Resolver::scripted(Arc::new(script))).await {
+    for one in world
+        .examine_with_resolver(Resolver::scripted(Arc::new(script)))
+        .await
+    {
         assert_eq!(one.verdict, Unknown, "{one:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_given_is_derived_or_said_to_be_unchecked() {
+async fn missing_inputs_are_derived_or_reported_as_unchecked() {
     let Some(mut world) = World::start().await else {
         return;
     };
@@ -89,7 +94,7 @@ async fn what_is_not_given_is_derived_or_said_to_be_unchecked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mail_through_a_provider_needs_no_address_of_ours_and_keeps_its_mx() {
+async fn smart_host_setup_passes_without_relay_addresses() {
     let Some(mut world) = World::start().await else {
         return;
     };
@@ -105,7 +110,7 @@ async fn mail_through_a_provider_needs_no_address_of_ours_and_keeps_its_mx() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_too_many_lookups_our_mail_is_saved_and_no_sender_is_dropped() {
+async fn spf_lookup_limit_fix_allows_relay_and_keeps_all_senders() {
     let Some(mut world) = World::start().await else {
         return;
     };
@@ -116,11 +121,15 @@ async fn with_too_many_lookups_our_mail_is_saved_and_no_sender_is_dropped() {
     }
     world.set(SPF, &[&format!("{terms}mx -all\"")]);
     let findings = world.examine().await;
-    assert_eq!(of(&findings, Check::Spf).verdict, Fail);
-    assert!(of(&findings, Check::Spf).publish[0].value.contains(&terms));
-    world.follow(&findings);
+    assert_eq!(finding_for(&findings, Check::Spf).verdict, Fail);
+    assert!(
+        finding_for(&findings, Check::Spf).publish[0]
+            .value
+            .contains(&terms)
+    );
+    world.apply_remedies(&findings);
     let findings = world.examine().await;
-    let spf = of(&findings, Check::Spf);
+    let spf = finding_for(&findings, Check::Spf);
     assert!(
         spf.verdict == Warn && spf.publish.is_empty() && spf.remove.is_empty(),
         "{spf:?}"
@@ -132,7 +141,7 @@ async fn with_too_many_lookups_our_mail_is_saved_and_no_sender_is_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_weak_key_and_a_private_name_need_a_change_of_the_relay() {
+async fn weak_key_and_private_ehlo_name_propose_no_records() {
     let Some(mut world) = World::start().await else {
         return;
     };
@@ -140,12 +149,12 @@ async fn a_weak_key_and_a_private_name_need_a_change_of_the_relay() {
     world.subject.ehlo = Some("relay.internal".into());
     world.set(DKIM, &[&format!("\"v=DKIM1; p={RSA_1024}\"")]);
     let findings = world.examine().await;
-    let dkim = of(&findings, Check::Dkim);
+    let dkim = finding_for(&findings, Check::Dkim);
     assert!(
         dkim.verdict == Warn && dkim.found.contains("1024"),
         "{dkim:?}"
     );
-    assert_eq!(of(&findings, Check::Ehlo).verdict, Fail);
+    assert_eq!(finding_for(&findings, Check::Ehlo).verdict, Fail);
     assert!(
         findings.iter().all(|one| one.publish.is_empty()),
         "{findings:#?}"
@@ -153,7 +162,7 @@ async fn a_weak_key_and_a_private_name_need_a_change_of_the_relay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateways_address_is_not_proposed_for_the_mx_host_without_a_caution() {
+async fn proposing_egress_address_for_mx_host_includes_warning() {
     let Some(mut world) = World::start().await else {
         return;
     };
@@ -161,7 +170,7 @@ async fn a_gateways_address_is_not_proposed_for_the_mx_host_without_a_caution() 
     for (mx, is_shared) in [("mail.shop.example", true), ("mx.hoster.example", false)] {
         world.subject.mx = Some(mx.into());
         let findings = world.examine().await;
-        let remedy = of(&findings, Check::Ehlo).remedy.as_ref().unwrap();
+        let remedy = finding_for(&findings, Check::Ehlo).remedy.as_ref().unwrap();
         assert_eq!(remedy.contains("egress.hostname"), is_shared, "{remedy}");
     }
 }

@@ -91,7 +91,7 @@ impl World {
             selectors: vec![Selector {
                 name: "s1".into(),
                 domain: "shop.example".into(),
-                key: Some(PublicKey::of_record(&key).unwrap()),
+                key: Some(PublicKey::from_record(&key).unwrap()),
             }],
             ..Subject::default()
         };
@@ -114,9 +114,9 @@ impl World {
     }
 
     /// The records that begin so give way to those that go on so.
-    pub fn set(&mut self, beginning: &str, ends: &[&str]) {
-        self.records.retain(|line| !line.starts_with(beginning));
-        let lines = ends.iter().map(|end| format!("{beginning} {end}"));
+    pub fn set(&mut self, prefix: &str, suffixes: &[&str]) {
+        self.records.retain(|line| !line.starts_with(prefix));
+        let lines = suffixes.iter().map(|end| format!("{prefix} {end}"));
         self.records.extend(lines);
     }
 
@@ -132,11 +132,11 @@ impl World {
             let text: String = lines.map(|line| format!("{line}\n")).collect();
             self.knot.zone(zone, &format!("{NS}{text}"));
         }
-        self.examine_by(Resolver::with_name_servers(&[self.name_server]).unwrap())
+        self.examine_with_resolver(Resolver::with_name_servers(&[self.name_server]).unwrap())
             .await
     }
 
-    pub async fn examine_by(&self, resolver: Resolver) -> Vec<Finding> {
+    pub async fn examine_with_resolver(&self, resolver: Resolver) -> Vec<Finding> {
         let doctor = Doctor {
             resolver,
             proxies: Default::default(),
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// Takes the printed lines out of the zone files and puts the others in, without a thought.
-    pub fn follow(&mut self, findings: &[Finding]) {
+    pub fn apply_remedies(&mut self, findings: &[Finding]) {
         for finding in findings {
             for line in finding.remove.iter().map(ToString::to_string) {
                 let at = self.records.iter().position(|other| *other == line);

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use mail::{Mailbox, Reply};
 use resource::Target;
-use smtp::client::{About, NextHop, Stage};
+use smtp::client::{FailureScope, NextHop, Stage};
 
 /// An address that was made after it was refused is taken soon.
-const REFUSED_FOR: Duration = Duration::from_secs(5 * 60);
+const REJECTED_TTL: Duration = Duration::from_secs(5 * 60);
 /// Mail to an address that is gone since is returned, as without the question.
-const TAKEN_FOR: Duration = Duration::from_secs(60 * 60);
+const ACCEPTED_TTL: Duration = Duration::from_secs(60 * 60);
 /// Servers that do not answer cost no other client its time meanwhile.
-const UNANSWERED_FOR: Duration = Duration::from_secs(30);
+const UNANSWERED_TTL: Duration = Duration::from_secs(30);
 /// Answers that are remembered, of about 300 octets each; above it the oldest goes.
 const ANSWERS_MAX: usize = 20_000;
 /// Octets of a server's text that the client hears.
@@ -23,7 +23,7 @@ const TEXT_BYTES_MAX: usize = 200;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// The server would take its mail.
-    Taken,
+    Accepted,
     /// It does not exist.
     Refused(Refused),
     /// The server did not say, so its mail is taken.
@@ -36,17 +36,17 @@ pub(crate) struct Refused {
     /// The server's text, for the client.
     pub text: Arc<str>,
     /// The server and its reply, for the log.
-    pub why: Arc<str>,
+    pub reason: Arc<str>,
 }
 
 impl Answer {
     /// By the reply of `server` to RCPT. Only what is about the address refuses it: that a server refuses this relay, or the empty sender
     /// that it was asked with, says nothing of mail from others.
-    pub fn of(reply: &Reply, server: &str) -> Answer {
+    pub fn from_reply(reply: &Reply, server: &str) -> Answer {
         if reply.is_success() {
-            return Answer::Taken;
+            return Answer::Accepted;
         }
-        let about = About::of(reply, Stage::Rcpt, NextHop::Declared);
+        let about = FailureScope::classify(reply, Stage::Rcpt, NextHop::Declared);
         let is_address = match reply.enhanced {
             // RFC 3463 section 3.2: X.1.7 and X.1.8 are about the sender's.
             Some(code) if code.subject == 1 => !matches!(code.detail, 7 | 8),
@@ -55,7 +55,7 @@ impl Answer {
             None if is_about_sender(&reply.text) => false,
             _ => matches!(reply.code, 550 | 551 | 553),
         };
-        if !reply.is_permanent() || about != About::Message || !is_address {
+        if !reply.is_permanent() || about != FailureScope::Message || !is_address {
             return Answer::Unanswered;
         }
         let plain = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
@@ -65,22 +65,22 @@ impl Answer {
             text => text,
         };
         let code = reply.enhanced.map(|code| format!("{code} "));
-        let why = format!(
+        let reason = format!(
             "{server} said: {} {}{text}",
             reply.code,
             code.unwrap_or_default()
         );
         Answer::Refused(Refused {
             text: text.into(),
-            why: why.into(),
+            reason: reason.into(),
         })
     }
 
-    fn holds_for(&self) -> Duration {
+    fn ttl(&self) -> Duration {
         match self {
-            Answer::Taken => TAKEN_FOR,
-            Answer::Refused(_) => REFUSED_FOR,
-            Answer::Unanswered => UNANSWERED_FOR,
+            Answer::Accepted => ACCEPTED_TTL,
+            Answer::Refused(_) => REJECTED_TTL,
+            Answer::Unanswered => UNANSWERED_TTL,
         }
     }
 }
@@ -94,34 +94,34 @@ fn is_about_sender(text: &str) -> bool {
 }
 
 /// Whom a question is about: a recipient of these servers, or, without one, the servers themselves.
-pub(crate) type Subject = (Arc<[Target]>, Option<Mailbox>);
+pub(crate) type CacheKey = (Arc<[Target]>, Option<Mailbox>);
 
 /// Answers that still hold.
 #[derive(Debug, Default)]
-pub(crate) struct Answers {
-    known: HashMap<Subject, (Answer, Instant)>,
+pub(crate) struct AnswerCache {
+    known: HashMap<CacheKey, (Answer, Instant)>,
     /// In the order in which they came.
-    order: VecDeque<(Subject, Instant)>,
+    order: VecDeque<(CacheKey, Instant)>,
 }
 
-impl Answers {
-    pub fn get(&self, about: &Subject, now: Instant) -> Option<Answer> {
-        let (answer, came) = self.known.get(about)?;
-        (now < *came + answer.holds_for()).then(|| answer.clone())
+impl AnswerCache {
+    pub fn get(&self, about: &CacheKey, now: Instant) -> Option<Answer> {
+        let (answer, inserted_at) = self.known.get(about)?;
+        (now < *inserted_at + answer.ttl()).then(|| answer.clone())
     }
 
-    pub fn put(&mut self, about: Subject, answer: Answer, now: Instant) {
+    pub fn put(&mut self, about: CacheKey, answer: Answer, now: Instant) {
         self.order.push_back((about.clone(), now));
         self.known.insert(about, (answer, now));
         while self.order.len() > ANSWERS_MAX {
-            let Some((oldest, came)) = self.order.pop_front() else {
+            let Some((oldest, inserted_at)) = self.order.pop_front() else {
                 return;
             };
             // It may have been asked again since.
             if self
                 .known
                 .get(&oldest)
-                .is_some_and(|(_, last)| *last == came)
+                .is_some_and(|(_, last)| *last == inserted_at)
             {
                 self.known.remove(&oldest);
             }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_about_the_address_refuses_it() {
+    fn only_address_errors_reject_recipient() {
         for (code, enhanced, text, refused) in [
             (250, "2.1.5", "ok", false),
             (550, "5.1.1", "user unknown", true),
@@ -156,36 +156,36 @@ mod tests {
             (530, "5.7.0", "must issue STARTTLS first", false),
         ] {
             let reply = Reply::new(code, EnhancedCode::parse(enhanced), text);
-            let answer = Answer::of(&reply, "mx:25");
+            let answer = Answer::from_reply(&reply, "mx:25");
             assert_eq!(matches!(answer, Answer::Refused(_)), refused, "{reply}");
         }
         let reply = Reply::new(550, EnhancedCode::parse("5.1.1"), "größe\nunknown\r");
-        let Answer::Refused(refused) = Answer::of(&reply, "mx:25") else {
+        let Answer::Refused(refused) = Answer::from_reply(&reply, "mx:25") else {
             panic!("{reply}");
         };
         assert_eq!(&*refused.text, "gr  e unknown");
-        assert_eq!(&*refused.why, "mx:25 said: 550 5.1.1 gr  e unknown");
+        assert_eq!(&*refused.reason, "mx:25 said: 550 5.1.1 gr  e unknown");
     }
 
     #[test]
-    fn answers_hold_for_their_time_and_the_oldest_goes() {
-        let about = |n: usize| -> Subject {
+    fn answers_expire_and_oldest_is_evicted() {
+        let about = |n: usize| -> CacheKey {
             let mailbox = Mailbox::parse(&format!("u{n}@shop.example"), false).expect("an address");
             (Arc::new([]), Some(mailbox))
         };
         let refused = Answer::Refused(Refused {
             text: "".into(),
-            why: "".into(),
+            reason: "".into(),
         });
-        let mut answers = Answers::default();
+        let mut answers = AnswerCache::default();
         let start = Instant::now();
-        for (n, answer) in [Answer::Taken, refused, Answer::Unanswered]
+        for (n, answer) in [Answer::Accepted, refused, Answer::Unanswered]
             .into_iter()
             .enumerate()
         {
             answers.put(about(n), answer, start);
         }
-        let known = |answers: &Answers, seconds| {
+        let known = |answers: &AnswerCache, seconds| {
             let now = start + Duration::from_secs(seconds);
             [0, 1, 2].map(|n| answers.get(&about(n), now).is_some())
         };
@@ -195,9 +195,9 @@ mod tests {
         assert_eq!(known(&answers, 3601), [false, false, false]);
 
         let later = start + Duration::from_secs(1);
-        answers.put(about(0), Answer::Taken, later);
+        answers.put(about(0), Answer::Accepted, later);
         for n in 4..ANSWERS_MAX + 3 {
-            answers.put(about(n), Answer::Taken, later);
+            answers.put(about(n), Answer::Accepted, later);
         }
         assert_eq!(known(&answers, 2), [true, false, false], "asked again");
         assert!(answers.known.len() <= ANSWERS_MAX && answers.order.len() == ANSWERS_MAX);

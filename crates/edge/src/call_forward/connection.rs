@@ -7,7 +7,7 @@ use mail::{Mailbox, Reply, ReplyParser};
 use resource::{CaBundle, Catalog, Target, TlsPolicy};
 use rustls_pki_types::ServerName;
 use smtp::extension::Extensions;
-use tls_client::{ClientCache, Untrusted};
+use tls_client::{CertificateRejection, ClientCache};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -35,7 +35,7 @@ pub(super) struct Connection {
     ca_bundles: Vec<CaBundle>,
     /// For people.
     pub server: String,
-    pub used: Instant,
+    pub last_used: Instant,
 }
 
 impl Connection {
@@ -55,16 +55,19 @@ impl Connection {
             target: target.clone(),
             ca_bundles: ca_bundles.to_vec(),
             server: target.to_string(),
-            used: Instant::now(),
+            last_used: Instant::now(),
         };
         if target.tls == TlsPolicy::Implicit {
-            connection = connection.secure(target, address.ip(), tls).await?;
+            connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
         }
-        connection.reply().await.and_then(good)?;
+        connection.reply().await.and_then(require_success)?;
         let offered = connection.hello(hostname).await?;
         if offered.starttls && !matches!(target.tls, TlsPolicy::Off | TlsPolicy::Implicit) {
-            connection.command("STARTTLS").await.and_then(good)?;
-            connection = connection.secure(target, address.ip(), tls).await?;
+            connection
+                .command("STARTTLS")
+                .await
+                .and_then(require_success)?;
+            connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
             connection.hello(hostname).await?;
         } else if matches!(target.tls, TlsPolicy::Encrypted | TlsPolicy::Required) {
             return Err("it offers no STARTTLS, and its target says that TLS must be".into());
@@ -78,7 +81,7 @@ impl Connection {
     }
 
     /// The handshake. What came in clear and was not read yet is gone (RFC 3207 section 4.2).
-    async fn secure(
+    async fn upgrade_to_tls(
         self,
         target: &Target,
         ip: IpAddr,
@@ -93,12 +96,12 @@ impl Connection {
         let name = name.unwrap_or_else(|_| ServerName::from(ip));
         let clients = tls.get(&self.ca_bundles);
         let config = match target.tls {
-            TlsPolicy::Required | TlsPolicy::Implicit => clients.known,
-            TlsPolicy::Off | TlsPolicy::Opportunistic | TlsPolicy::Encrypted => clients.any,
+            TlsPolicy::Required | TlsPolicy::Implicit => clients.verified,
+            TlsPolicy::Off | TlsPolicy::Opportunistic | TlsPolicy::Encrypted => clients.unverified,
         };
         let connector = TlsConnector::from(config);
         let stream = connector.connect(name, socket).await;
-        let stream = stream.map_err(|error| match Untrusted::of(&error) {
+        let stream = stream.map_err(|error| match CertificateRejection::from_io_error(&error) {
             Some(untrusted) => format!("no TLS: {}", untrusted.with_advice()),
             None => format!("no TLS: {error}"),
         })?;
@@ -115,26 +118,28 @@ impl Connection {
             // RFC 5321 section 3.2.
             self.command(&format!("HELO {hostname}"))
                 .await
-                .and_then(good)?;
+                .and_then(require_success)?;
             return Ok(Extensions::default());
         }
-        good(reply).map(|reply| Extensions::parse(&reply))
+        require_success(reply).map(|reply| Extensions::parse(&reply))
     }
 
     /// What the server says to RCPT, from nobody: a sender would be checked too.
-    pub async fn ask(&mut self, recipient: &Mailbox) -> Result<Reply, String> {
-        self.command("MAIL FROM:<>").await.and_then(good)?;
+    pub async fn check_recipient(&mut self, recipient: &Mailbox) -> Result<Reply, String> {
+        self.command("MAIL FROM:<>")
+            .await
+            .and_then(require_success)?;
         let reply = self.command(&format!("RCPT TO:<{recipient}>")).await?;
-        match reply.closes() {
-            true => good(reply),
+        match reply.closes_connection() {
+            true => require_success(reply),
             false => Ok(reply),
         }
     }
 
     /// Ready for the next question.
     pub async fn reset(&mut self) -> Result<(), String> {
-        self.command("RSET").await.and_then(good)?;
-        self.used = Instant::now();
+        self.command("RSET").await.and_then(require_success)?;
+        self.last_used = Instant::now();
         Ok(())
     }
 
@@ -169,7 +174,7 @@ impl Connection {
 }
 
 /// The reply, when it is 2yz.
-fn good(reply: Reply) -> Result<Reply, String> {
+fn require_success(reply: Reply) -> Result<Reply, String> {
     match reply.is_success() {
         true => Ok(reply),
         false => Err(format!("it said: {reply}")),

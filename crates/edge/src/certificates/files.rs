@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use keys::Stamp;
+use keys::FileStamp;
 
-use super::{ITSELF, PAIRS_MAX};
+use super::{PAIRS_MAX, TOP_LEVEL_NAME};
 
 /// The certificate chain, PEM, leaf first.
 pub(super) const CERTIFICATE: &str = "tls.crt";
@@ -14,12 +14,12 @@ pub(super) const CERTIFICATE: &str = "tls.crt";
 pub(super) const KEY: &str = "tls.key";
 
 /// The root that made it, PEM, where clients have it already.
-pub(super) const MAKER: &str = "ca.crt";
+pub(super) const ROOT_CA: &str = "ca.crt";
 
 /// The pairs of a directory by name, with the stamps of their files.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Stamps {
-    pairs: BTreeMap<String, [Option<Stamp>; 3]>,
+    pairs: BTreeMap<String, [Option<FileStamp>; 3]>,
     too_many: Option<usize>,
 }
 
@@ -39,12 +39,12 @@ impl Stamps {
 pub(super) fn stamps(dir: &Path) -> io::Result<Stamps> {
     let mut pairs = BTreeMap::new();
     let mut add = |name: &str, dir: &Path| {
-        let found = [CERTIFICATE, KEY, MAKER].map(|file| Stamp::of(&dir.join(file)));
+        let found = [CERTIFICATE, KEY, ROOT_CA].map(|file| FileStamp::from_path(&dir.join(file)));
         if found[..2].iter().any(Option::is_some) {
             pairs.insert(name.to_owned(), found);
         }
     };
-    add(ITSELF, dir);
+    add(TOP_LEVEL_NAME, dir);
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();

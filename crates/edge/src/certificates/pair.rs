@@ -4,16 +4,16 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use keys::{Certificate, FileError, PrivateKey, in_order, read_certificates, read_private_key};
+use keys::{Certificate, FileError, PrivateKey, order_chain, read_certificates, read_private_key};
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use super::files::{CERTIFICATE, KEY, MAKER};
+use super::files::{CERTIFICATE, KEY, ROOT_CA};
 
 /// A certificate that fits its key.
 #[derive(Debug)]
-pub(super) struct Pair {
+pub(super) struct CertificatePair {
     pub(super) key: Arc<CertifiedKey>,
     /// A second self-signed certificate for the same names, for clients that cannot use `key`.
     pub(super) alternative: Option<Arc<CertifiedKey>>,
@@ -24,7 +24,7 @@ pub(super) struct Pair {
     /// When it ends, seconds since the Unix epoch.
     pub(super) not_after: i64,
     /// Whose certificate its chain lacks.
-    lacks: Option<String>,
+    missing_issuer: Option<String>,
 }
 
 /// Why clients may refuse a certificate.
@@ -44,26 +44,26 @@ impl fmt::Display for Flaw {
             Flaw::Expired(seconds) => write!(
                 f,
                 "it expired {} ago; put its successor there",
-                span(*seconds)
+                format_duration(*seconds)
             ),
             Flaw::NotYetValid(seconds) => {
                 write!(
                     f,
                     "it is not valid for another {}; is this machine's clock right?",
-                    span(*seconds)
+                    format_duration(*seconds)
                 )
             }
             Flaw::Incomplete(maker) => write!(
                 f,
                 "the certificate of its CA, {maker}, is missing: append it to {CERTIFICATE} (fullchain.pem of ACME clients has it). If \
-                 {maker} is a root of your own that the clients have, put its certificate beside as {MAKER}"
+                 {maker} is a root of your own that the clients have, put its certificate beside as {ROOT_CA}"
             ),
         }
     }
 }
 
 /// A span as a person says it.
-fn span(seconds: i64) -> String {
+fn format_duration(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),
@@ -74,25 +74,25 @@ fn span(seconds: i64) -> String {
 
 /// Why a pair cannot be used.
 #[derive(Debug)]
-pub(super) struct Unusable {
+pub(super) struct PairError {
     /// What is wrong with which file, and what to do.
     pub(super) text: String,
     /// The system did not let us read it.
-    pub(super) unread: bool,
+    pub(super) is_io_error: bool,
 }
 
-impl From<FileError> for Unusable {
-    fn from(error: FileError) -> Unusable {
-        Unusable {
+impl From<FileError> for PairError {
+    fn from(error: FileError) -> PairError {
+        PairError {
             text: error.to_string(),
-            unread: matches!(error, FileError::Read { .. }),
+            is_io_error: matches!(error, FileError::Read { .. }),
         }
     }
 }
 
-impl Pair {
+impl CertificatePair {
     /// Reads the files of `dir`.
-    pub(super) fn read(dir: &Path) -> Result<Pair, Unusable> {
+    pub(super) fn read(dir: &Path) -> Result<CertificatePair, PairError> {
         let (chain_path, key_path) = (dir.join(CERTIFICATE), dir.join(KEY));
         let chain = read_certificates(&chain_path)?;
         let key = read_private_key(&key_path)?;
@@ -101,19 +101,19 @@ impl Pair {
             && second.is_self_signed()
             && first.names == second.names
             && let [_, second_key] = &keys::private_keys(&keys::read_limited(&key_path)?)[..]
-            && let Ok(pair) = Pair::of(vec![first.clone()], &key, dir)
-            && let Ok(other) = Pair::of(vec![second.clone()], second_key, dir)
+            && let Ok(pair) = CertificatePair::from_chain(vec![first.clone()], &key, dir)
+            && let Ok(other) = CertificatePair::from_chain(vec![second.clone()], second_key, dir)
         {
             // Two independent certificates, not a chain: each is sent alone.
             let alternative = Some(other.key);
-            return Ok(Pair {
+            return Ok(CertificatePair {
                 alternative,
                 ..pair
             });
         }
-        Pair::of(chain, &key, dir).map_err(|what| Unusable {
+        CertificatePair::from_chain(chain, &key, dir).map_err(|what| PairError {
             text: format!("{} {what}", key_path.display()),
-            unread: false,
+            is_io_error: false,
         })
     }
 
@@ -121,11 +121,11 @@ impl Pair {
     ///
     /// # Errors
     /// What is wrong with the key, as what follows its file's name.
-    pub(super) fn of(
+    pub(super) fn from_chain(
         chain: Vec<Certificate>,
         key: &PrivateKey,
         dir: &Path,
-    ) -> Result<Pair, String> {
+    ) -> Result<CertificatePair, String> {
         let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
         // What the library says of a key is not passed on.
         let key = aws_lc_rs::default_provider().key_provider.load_private_key(der).map_err(|_| {
@@ -133,16 +133,16 @@ impl Pair {
         })?;
         let public = key.public_key().map(|public| public.to_vec());
         let public = public.ok_or("holds a key without its public half")?;
-        let chain = in_order(&public, chain).ok_or_else(|| {
+        let chain = order_chain(&public, chain).ok_or_else(|| {
             format!("does not fit {CERTIFICATE}; put both files of one certificate there")
         })?;
         let own = &chain[0];
-        Ok(Pair {
+        Ok(CertificatePair {
             alternative: None,
             names: own.names.clone(),
             not_before: own.not_before,
             not_after: own.not_after,
-            lacks: lacks(&chain, dir),
+            missing_issuer: lacks(&chain, dir),
             key: Arc::new(CertifiedKey::new(
                 chain
                     .iter()
@@ -153,12 +153,12 @@ impl Pair {
         })
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn has_name(&self, name: &str) -> bool {
         self.names.iter().any(|own| own == name)
     }
 
     /// The same certificate.
-    pub(super) fn same(&self, other: &Pair) -> bool {
+    pub(super) fn has_same_chain(&self, other: &CertificatePair) -> bool {
         self.key.cert == other.key.cert
     }
 
@@ -172,7 +172,7 @@ impl Pair {
         match now {
             _ if now > self.not_after => Some(Flaw::Expired(now - self.not_after)),
             _ if now < self.not_before => Some(Flaw::NotYetValid(self.not_before - now)),
-            _ => self.lacks.clone().map(Flaw::Incomplete),
+            _ => self.missing_issuer.clone().map(Flaw::Incomplete),
         }
     }
 }
@@ -182,7 +182,7 @@ impl Pair {
 fn lacks(chain: &[Certificate], dir: &Path) -> Option<String> {
     let linked = chain
         .windows(2)
-        .take_while(|two| two[1].made(&two[0]))
+        .take_while(|two| two[1].is_issuer_of(&two[0]))
         .count();
     let last = &chain[linked];
     let issuer = last.issuer_der();
@@ -199,10 +199,10 @@ fn lacks(chain: &[Certificate], dir: &Path) -> Option<String> {
             .any(|root| is_it(&root.subject))
     };
     let is_beside = || {
-        let beside = read_certificates(&dir.join(MAKER)).unwrap_or_default();
+        let beside = read_certificates(&dir.join(ROOT_CA)).unwrap_or_default();
         beside
             .iter()
-            .any(|one| one.is_self_signed() && one.made(last))
+            .any(|one| one.is_self_signed() && one.is_issuer_of(last))
     };
     let complete = last.is_self_signed() || is_known() || is_beside();
     (!complete).then(|| last.issuer.clone())

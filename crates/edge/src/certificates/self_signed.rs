@@ -15,7 +15,9 @@ use rcgen::{
 use rustls::sign::CertifiedKey;
 
 use super::files::{CERTIFICATE, KEY, Stamps};
-use super::{CertificateError, Certificates, ITSELF, Pair, Set, unix_now};
+use super::{
+    CertificateError, CertificatePair, CertificateSet, Certificates, TOP_LEVEL_NAME, unix_now,
+};
 
 /// Nobody replaces it by hand.
 const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
@@ -25,50 +27,50 @@ const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
 const RENEWED_BEFORE: i64 = 90 * 24 * 60 * 60;
 
 /// A certificate and its key, PEM.
-struct Made {
+struct GeneratedPem {
     certificate: String,
     key: String,
 }
 
 impl Certificates {
-    /// Makes a certificate for these names, the first of which is the server's own. `keep`: a directory where it lies for the next start,
+    /// Makes a certificate for these names, the first of which is the server's own. `storage_dir`: a directory where it lies for the next start,
     /// so that clients may be told to trust it; `None`: it lives as long as the process.
     ///
     /// # Errors
     /// There is no name, or the directory cannot be written.
     pub fn self_signed(
         names: &[String],
-        keep: Option<&Path>,
+        storage_dir: Option<&Path>,
     ) -> Result<Certificates, CertificateError> {
-        let Some(dir) = keep else {
-            let made = make(names, &PKCS_ECDSA_P256_SHA256)?;
-            let pair = made.pair().map_err(CertificateError::Make)?;
-            let mut set = Set::default();
-            set.pairs.insert(ITSELF.into(), Arc::new(pair));
-            set.arrange(ITSELF, Vec::new(), unix_now());
+        let Some(dir) = storage_dir else {
+            let generated = make(names, &PKCS_ECDSA_P256_SHA256)?;
+            let pair = generated.pair().map_err(CertificateError::Make)?;
+            let mut set = CertificateSet::default();
+            set.pairs.insert(TOP_LEVEL_NAME.into(), Arc::new(pair));
+            set.rebuild_index(TOP_LEVEL_NAME, Vec::new(), unix_now());
             return Ok(Certificates {
                 dir: PathBuf::new(),
                 default: None,
                 is_self_signed: true,
                 generated_rsa: OnceLock::new(),
                 loaded: Stamps::default(),
-                now: RwLock::new(Arc::new(set)),
+                current: RwLock::new(Arc::new(set)),
             });
         };
-        let is_good = |pair: &Pair| {
+        let is_good = |pair: &CertificatePair| {
             let name = names.first().map(|name| name.to_ascii_lowercase());
             // A clock that was ahead may have made one that is not valid yet.
             pair.is_valid(unix_now())
                 && pair.is_valid(unix_now() + RENEWED_BEFORE)
-                && name.is_some_and(|name| pair.has(&name))
+                && name.is_some_and(|name| pair.has_name(&name))
         };
-        if !Pair::read(dir).is_ok_and(|pair| is_good(&pair)) {
+        if !CertificatePair::read(dir).is_ok_and(|pair| is_good(&pair)) {
             // Both at once, so that the file that clients copy is complete.
-            let mut made = make(names, &PKCS_ECDSA_P256_SHA256)?;
+            let mut generated = make(names, &PKCS_ECDSA_P256_SHA256)?;
             let rsa = make(names, &PKCS_RSA_SHA256)?;
-            made.certificate.push_str(&rsa.certificate);
-            made.key.push_str(&rsa.key);
-            let written = write(dir, &made);
+            generated.certificate.push_str(&rsa.certificate);
+            generated.key.push_str(&rsa.key);
+            let written = write(dir, &generated);
             written.map_err(|source| CertificateError::Write {
                 dir: dir.into(),
                 source,
@@ -85,22 +87,22 @@ impl Certificates {
     }
 }
 
-impl Made {
-    fn pair(&self) -> Result<Pair, String> {
+impl GeneratedPem {
+    fn pair(&self) -> Result<CertificatePair, String> {
         let chain = keys::certificates(self.certificate.as_bytes());
         let key = keys::private_key(self.key.as_bytes());
         let (chain, key) = (
             chain.map_err(|fault| fault.to_string())?,
             key.map_err(|fault| fault.to_string())?,
         );
-        Pair::of(chain, &key, Path::new(""))
+        CertificatePair::from_chain(chain, &key, Path::new(""))
     }
 }
 
 /// An RSA certificate that lives as long as the process.
 pub(super) fn generate_rsa(names: &[String]) -> Option<Arc<CertifiedKey>> {
-    let made = make(names, &PKCS_RSA_SHA256);
-    let pair = made.and_then(|made| made.pair().map_err(CertificateError::Make));
+    let generated = make(names, &PKCS_RSA_SHA256);
+    let pair = generated.and_then(|generated| generated.pair().map_err(CertificateError::Make));
     let pair = pair.inspect_err(|error| tracing::error!(%error, "RSA-only clients get no TLS"));
     pair.ok().map(|pair| pair.key)
 }
@@ -108,7 +110,7 @@ pub(super) fn generate_rsa(names: &[String]) -> Option<Arc<CertifiedKey>> {
 fn make(
     names: &[String],
     algorithm: &'static SignatureAlgorithm,
-) -> Result<Made, CertificateError> {
+) -> Result<GeneratedPem, CertificateError> {
     let make = || {
         let mut params = CertificateParams::new(names)?;
         let own = names.first().map_or("localhost", String::as_str);
@@ -125,7 +127,7 @@ fn make(
         params.not_before = (now - BACKDATED).into();
         params.not_after = (now + VALIDITY).into();
         let key = KeyPair::generate_for(algorithm)?;
-        Ok(Made {
+        Ok(GeneratedPem {
             certificate: params.self_signed(&key)?.pem(),
             key: key.serialize_pem(),
         })
@@ -134,9 +136,9 @@ fn make(
 }
 
 /// The key first: a certificate without its key would be complained of.
-fn write(dir: &Path, made: &Made) -> io::Result<()> {
+fn write(dir: &Path, generated: &GeneratedPem) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    for (name, text) in [(KEY, &made.key), (CERTIFICATE, &made.certificate)] {
+    for (name, text) in [(KEY, &generated.key), (CERTIFICATE, &generated.certificate)] {
         let new = dir.join(format!(".{name}.new"));
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
@@ -163,11 +165,11 @@ mod tests {
     }
 
     #[test]
-    fn one_in_memory_can_be_used_at_once() {
-        let made = Certificates::self_signed(&names(), None).unwrap();
-        assert!(made.any() && made.is_self_signed());
+    fn in_memory_certificate_is_usable() {
+        let generated = Certificates::self_signed(&names(), None).unwrap();
+        assert!(generated.has_usable() && generated.is_self_signed());
         let again = Certificates::self_signed(&names(), None).unwrap();
-        assert_ne!(certificate(&made), certificate(&again));
+        assert_ne!(certificate(&generated), certificate(&again));
     }
 
     #[test]
@@ -185,10 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_one_is_the_same_at_the_next_start_unless_the_name_is_another() {
+    fn stored_certificate_is_reused_unless_name_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let keep = dir.path().join("smtp");
-        let start = |names: &[String]| Certificates::self_signed(names, Some(&keep)).unwrap();
+        let storage_dir = dir.path().join("smtp");
+        let start =
+            |names: &[String]| Certificates::self_signed(names, Some(&storage_dir)).unwrap();
         let first = certificate(&start(&names()));
         assert_eq!(certificate(&start(&names())), first);
         let other = start(&["mx.news.example".into()]);

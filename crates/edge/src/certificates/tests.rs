@@ -45,7 +45,7 @@ fn exact_names_come_before_wildcards_and_the_default_takes_the_rest() {
         write(&dir.path().join(name), &made(names));
     }
     let certificates = Certificates::load(dir.path(), Some("c")).unwrap();
-    for (asked, expected) in [
+    for (requested, expected) in [
         (Some("mx.example.org"), "mx.example.org"),
         (Some("other.example.org"), "*.example.org,example.org"),
         (Some("example.org"), "*.example.org,example.org"),
@@ -54,7 +54,7 @@ fn exact_names_come_before_wildcards_and_the_default_takes_the_rest() {
         (Some("unknown.test"), "mx.example.net"),
         (None, "mx.example.net"),
     ] {
-        assert_eq!(chosen(&certificates, asked), expected, "{asked:?}");
+        assert_eq!(chosen(&certificates, requested), expected, "{requested:?}");
     }
     let without = Certificates::load(dir.path(), None).unwrap();
     assert_eq!(
@@ -68,18 +68,18 @@ fn exact_names_come_before_wildcards_and_the_default_takes_the_rest() {
 }
 
 #[test]
-fn a_turned_link_of_the_kubelet_is_a_change() {
+fn kubelet_symlink_swap_triggers_reload() {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secret");
     std::fs::create_dir(&secret).unwrap();
     mount(&secret, "1", &made(&["one.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
-    let (seen, again) = certificates.look(Some(certificates.loaded.clone()), false, unix_now());
+    let (seen, again) = certificates.poll(Some(certificates.loaded.clone()), false, unix_now());
     assert_eq!(seen.as_ref(), Some(&certificates.loaded));
     assert!(!again);
 
     mount(&secret, "2", &made(&["two.test"]));
-    certificates.look(seen, false, unix_now());
+    certificates.poll(seen, false, unix_now());
     assert_eq!(chosen(&certificates, None), "two.test");
 }
 
@@ -92,22 +92,22 @@ fn a_pair_that_could_not_be_read_is_tried_again() {
     // Nobody can read a directory as a file.
     std::fs::remove_file(dir.path().join("tls.key")).unwrap();
     std::fs::create_dir(dir.path().join("tls.key")).unwrap();
-    let (seen, again) = certificates.look(None, false, unix_now());
-    certificates.look(seen, again, unix_now());
-    assert_eq!(certificates.set().unread, [dir.path()]);
+    let (seen, again) = certificates.poll(None, false, unix_now());
+    certificates.poll(seen, again, unix_now());
+    assert_eq!(certificates.set().unreadable_dirs, [dir.path()]);
     assert_eq!(chosen(&certificates, None), "old.test");
 
     // It can be, and looks as at the last look.
     std::fs::remove_dir(dir.path().join("tls.key")).unwrap();
     write(dir.path(), &made(&["new.test"]));
     let seen = stamps(dir.path()).unwrap();
-    certificates.look(Some(seen), false, unix_now());
+    certificates.poll(Some(seen), false, unix_now());
     assert_eq!(chosen(&certificates, None), "new.test");
-    assert!(certificates.set().unread.is_empty());
+    assert!(certificates.set().unreadable_dirs.is_empty());
 }
 
 #[test]
-fn a_bad_pair_keeps_its_former_and_holds_up_no_other() {
+fn bad_pair_keeps_previous_and_others_still_reload() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
     write(&a, &made(&["a.test"]));
@@ -124,9 +124,9 @@ fn a_bad_pair_keeps_its_former_and_holds_up_no_other() {
         write(&a, pair);
         let name = format!("{n}.b.test");
         write(&b, &made(&[&name]));
-        let (seen, again) = certificates.look(None, false, unix_now());
+        let (seen, again) = certificates.poll(None, false, unix_now());
         assert!(again, "looked at again before anybody is told");
-        let (_, again) = certificates.look(seen, again, unix_now());
+        let (_, again) = certificates.poll(seen, again, unix_now());
         assert!(!again, "told once");
         assert_eq!(chosen(&certificates, Some("a.test")), "a.test");
         assert_eq!(chosen(&certificates, Some(&name)), name);
@@ -143,40 +143,40 @@ fn a_bad_pair_keeps_its_former_and_holds_up_no_other() {
     );
 
     write(&a, &newer);
-    certificates.look(None, false, unix_now());
+    certificates.poll(None, false, unix_now());
     assert_eq!(chosen(&certificates, Some("new.a.test")), "new.a.test");
 }
 
 #[test]
-fn a_removed_pair_goes_but_never_the_last_one() {
+fn removed_pair_is_dropped_unless_last() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
     write(&a, &made(&["a.test"]));
     write(&b, &made(&["b.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
     std::fs::remove_dir_all(a).unwrap();
-    certificates.look(None, false, unix_now());
+    certificates.poll(None, false, unix_now());
     assert_eq!(chosen(&certificates, Some("a.test")), "b.test");
     std::fs::remove_dir_all(b).unwrap();
-    certificates.look(None, false, unix_now());
+    certificates.poll(None, false, unix_now());
     assert_eq!(chosen(&certificates, Some("a.test")), "b.test");
 }
 
 #[test]
 fn a_directory_without_a_usable_pair_is_an_error_that_says_why() {
     let dir = tempfile::tempdir().unwrap();
-    let said = |dir: &Path| Certificates::load(dir, None).unwrap_err().to_string();
-    assert!(said(&dir.path().join("absent")).contains("--tls names a directory"));
-    assert!(said(dir.path()).contains("it holds no tls.crt with a tls.key"));
+    let error_text = |dir: &Path| Certificates::load(dir, None).unwrap_err().to_string();
+    assert!(error_text(&dir.path().join("absent")).contains("--tls names a directory"));
+    assert!(error_text(dir.path()).contains("it holds no tls.crt with a tls.key"));
     write(dir.path(), &(made(&["a.test"]).0, made(&["b.test"]).1));
-    let text = said(dir.path());
+    let text = error_text(dir.path());
     assert!(text.contains("does not fit tls.crt"), "{text}");
 }
 
 const DAY: i64 = 24 * 60 * 60;
 
 /// A certificate of `name` for these days from now on, made by `issuer` or by itself, and its key.
-fn made_for(
+fn generate_certificate(
     name: &str,
     days: std::ops::Range<i64>,
     issuer: Option<&rcgen::Issuer<'static, rcgen::KeyPair>>,
@@ -199,7 +199,7 @@ fn made_for(
 }
 
 fn valid(name: &str, days: std::ops::Range<i64>) -> (String, String) {
-    let (certificate, key) = made_for(name, days, None);
+    let (certificate, key) = generate_certificate(name, days, None);
     (certificate, key.serialize_pem())
 }
 
@@ -222,7 +222,7 @@ fn authority(
 }
 
 #[test]
-fn a_certificate_out_of_its_time_never_replaces_a_valid_one_until_its_time_comes() {
+fn expired_or_future_certificate_does_not_replace_valid_one() {
     for (days, fault) in [
         (-9..-2, "it expired 2 days ago"),
         (2..9, "not valid for another"),
@@ -232,8 +232,8 @@ fn a_certificate_out_of_its_time_never_replaces_a_valid_one_until_its_time_comes
         write(&pair, &valid("old.test", -1..1));
         let certificates = Certificates::load(dir.path(), None).unwrap();
         write(&pair, &valid("new.test", days.clone()));
-        let (seen, again) = certificates.look(None, false, unix_now());
-        certificates.look(seen.clone(), again, unix_now());
+        let (seen, again) = certificates.poll(None, false, unix_now());
+        certificates.poll(seen.clone(), again, unix_now());
         assert_eq!(chosen(&certificates, None), "old.test");
         let (_, faults) = certificates.read(&certificates.loaded, &certificates.set(), unix_now());
         assert!(
@@ -241,13 +241,13 @@ fn a_certificate_out_of_its_time_never_replaces_a_valid_one_until_its_time_comes
             "{faults:?}"
         );
         // Without any change of a file.
-        certificates.look(seen, false, unix_now() + 3 * DAY);
+        certificates.poll(seen, false, unix_now() + 3 * DAY);
         assert_eq!(chosen(&certificates, None), "new.test");
     }
 }
 
 #[test]
-fn what_clients_may_refuse_is_known_at_the_start_and_when_it_happens() {
+fn flaws_are_detected_at_startup_and_on_expiry() {
     let dir = tempfile::tempdir().unwrap();
     write(&dir.path().join("a"), &valid("mx.test", -9..-2));
     write(&dir.path().join("b"), &valid("mx.test", -1..1));
@@ -266,9 +266,9 @@ fn what_clients_may_refuse_is_known_at_the_start_and_when_it_happens() {
         "the valid one of two"
     );
     let seen = Some(certificates.loaded.clone());
-    certificates.look(seen.clone(), false, unix_now() + DAY / 2);
+    certificates.poll(seen.clone(), false, unix_now() + DAY / 2);
     assert_eq!(flaws(), ["a"]);
-    certificates.look(seen, false, unix_now() + 2 * DAY);
+    certificates.poll(seen, false, unix_now() + 2 * DAY);
     assert_eq!(flaws(), ["a", "b"]);
 }
 
@@ -276,16 +276,16 @@ fn what_clients_may_refuse_is_known_at_the_start_and_when_it_happens() {
 fn a_chain_is_sorted_and_a_missing_part_is_named() {
     let (root, root_signs) = authority("Our Root", None);
     let (middle, middle_signs) = authority("Our Issuing CA", Some(&root_signs));
-    let (own, key) = made_for("mx.test", -1..1, Some(&middle_signs));
+    let (own, key) = generate_certificate("mx.test", -1..1, Some(&middle_signs));
     let dir = tempfile::tempdir().unwrap();
     let read = |chain: &[&str]| {
         write(dir.path(), &(chain.concat(), key.serialize_pem()));
-        let pair = Pair::read(dir.path()).unwrap();
+        let pair = CertificatePair::read(dir.path()).unwrap();
         let sent = pair
             .key
             .cert
             .iter()
-            .map(|one| keys::Certificate::of(one).unwrap().subject);
+            .map(|one| keys::Certificate::from_der(one).unwrap().subject);
         (sent.collect::<Vec<_>>().join(", "), pair.flaw(unix_now()))
     };
     let lacks = |name: &str| Some(Flaw::Incomplete(name.to_owned()));
@@ -323,6 +323,9 @@ fn a_key_of_openssl_is_used_however_it_was_saved() {
         SEC1.replace('\n', ""),
     ] {
         write(dir.path(), &(certificate.replace('\n', "\r\n"), key));
-        assert_eq!(Pair::read(dir.path()).unwrap().names, ["mx.test"]);
+        assert_eq!(
+            CertificatePair::read(dir.path()).unwrap().names,
+            ["mx.test"]
+        );
     }
 }

@@ -7,65 +7,69 @@ use std::time::Instant;
 
 use mail::author::{AuthorError, Authors};
 use mail::{Envelope, Mailbox, Reply, ReversePath, Ulid};
-use policy::{Disposition, Modes, Verdict};
+use policy::{Disposition, Verdict, VerificationModes};
 use resource::Catalog;
 use smtp::server::Commit;
 use verify::dmarc::Policy;
 use verify::{Outcome, Results};
 
-use super::{Conversation, Transaction};
-use crate::append::Incoming;
-use crate::block_lists::Listed;
-use crate::inspect::{Inspection, Plan};
+use super::{SessionDriver, Transaction};
+use crate::append::IncomingMessage;
+use crate::block_lists::BlockListHit;
+use crate::inspect::{Inspection, InspectionPlan};
 use crate::log::Findings;
 use crate::{forged, milters};
 
 /// Why a message does not go to the queue.
-pub(super) enum Stopped {
+pub(super) enum NotQueued {
     /// With the word for metrics and the log.
     Refused(Reply, &'static str),
     /// A milter wants the client to hear 250 all the same.
     Discarded(Ulid),
 }
 
-impl Conversation {
+impl SessionDriver {
     /// The client's own address; `None`: we see only that of something in front of us, of which neither SPF nor a list says anything.
     fn checked_address(&self) -> Option<IpAddr> {
-        self.who.counted_address(self.node.address_source())
+        self.peer.counted_address(self.node.address_source())
     }
 
     /// RCPT: refuses a client that may not relay and is on a block list. The lists are asked once a session.
-    pub(super) async fn screen(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
-        if self.transaction.submits {
+    pub(super) async fn check_block_lists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
+        if self.transaction.is_submission {
             return Ok(Ok(()));
         }
-        if self.listed.is_none() {
+        if self.block_list_hits.is_none() {
             let lists = self.node.settings().block_lists;
             let mut listed = Vec::new();
             if let Some(client) = self.checked_address().filter(|_| !lists.is_empty()) {
                 // What was answered before does not wait for it.
                 self.flush().await?;
-                listed = Box::pin(self.node.block_lists.ask(&lists, client)).await;
+                listed = Box::pin(self.node.block_lists.lookup(&lists, client)).await;
             }
-            self.listed = Some(listed);
+            self.block_list_hits = Some(listed);
         }
         // RFC 5321 section 4.5.1: whoever is listed by mistake must be able to say so.
         if recipient.local().eq_ignore_ascii_case("postmaster") {
             return Ok(Ok(()));
         }
-        let refusal = self.listed.iter().flatten().find_map(Listed::refusal);
+        let refusal = self
+            .block_list_hits
+            .iter()
+            .flatten()
+            .find_map(BlockListHit::refusal);
         Ok(refusal.map_or(Ok(()), Err))
     }
 
     /// A recipient was taken. The lookups begin with the first that wants results, and run while the content comes.
-    pub(super) fn begin_verification(&mut self, taker: &Mailbox) {
+    pub(super) fn begin_verification(&mut self, recipient: &Mailbox) {
         let Some(catalog) = self.node.catalog() else {
             return;
         };
-        if self.transaction.submits && !self.is_for_another_tenant(&catalog, taker) {
+        if self.transaction.is_submission && !self.is_for_another_tenant(&catalog, recipient) {
             return;
         }
-        self.transaction.modes.add(&catalog, taker);
+        self.transaction.modes.add(&catalog, recipient);
         if !self.transaction.modes.verifies() || self.transaction.verification.is_some() {
             return;
         }
@@ -80,8 +84,8 @@ impl Conversation {
     }
 
     /// The recipient is in an inbound domain of a tenant to which the client is a stranger.
-    fn is_for_another_tenant(&self, catalog: &Catalog, taker: &Mailbox) -> bool {
-        let Some(inbound) = catalog.inbound(taker.destination().as_str()) else {
+    fn is_for_another_tenant(&self, catalog: &Catalog, recipient: &Mailbox) -> bool {
+        let Some(inbound) = catalog.inbound(recipient.destination().as_str()) else {
             return false;
         };
         let sender = self.transaction.return_path.as_ref();
@@ -89,7 +93,7 @@ impl Conversation {
             .and_then(ReversePath::mailbox)
             .map(Mailbox::destination);
         let sender = sender.as_ref().map(|domain| domain.as_str());
-        policy::is_stranger_to(catalog, &self.client(), sender, &inbound.tenant)
+        policy::is_external_to(catalog, &self.client(), sender, &inbound.tenant)
     }
 
     /// The final dot: all that depends on the authors of a submitted message.
@@ -97,13 +101,14 @@ impl Conversation {
         &self,
         authors: Result<&Authors, &AuthorError>,
         transaction: &mut Transaction,
-        incoming: &mut Incoming,
-    ) -> Result<(), Stopped> {
+        incoming: &mut IncomingMessage,
+    ) -> Result<(), NotQueued> {
         // Its header may not have been read, and it has a reply already.
         if incoming.has_failed() {
             return Ok(());
         }
-        let refused = |why| move |refusal: policy::Refusal| Stopped::Refused(refusal.reply(), why);
+        let refused =
+            |reason| move |refusal: policy::Refusal| NotQueued::Refused(refusal.reply(), reason);
         let (catalog, client) = (self.catalog().map_err(refused("author"))?, self.client());
         policy::content(&catalog, &client, authors).map_err(refused("author"))?;
         self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
@@ -117,9 +122,13 @@ impl Conversation {
     }
 
     /// Content is next: what is to be done with it. `None`: nothing, as for most mail of submitters.
-    pub(super) fn plan(&mut self, catalog: &Catalog, envelope: &Envelope) -> Option<Plan> {
+    pub(super) fn plan(
+        &mut self,
+        catalog: &Catalog,
+        envelope: &Envelope,
+    ) -> Option<InspectionPlan> {
         let settings = catalog.edge().unwrap_or(&self.node.config.settings);
-        let submits = self.transaction.submits;
+        let submits = self.transaction.is_submission;
         let milters = milters::chain(&settings.milters, submits);
         // The servers of inbound domains believe our id, whoever sent the mail.
         let is_inbound = |to: &Mailbox| catalog.inbound(to.destination().as_str()).is_some();
@@ -128,17 +137,21 @@ impl Conversation {
             return None;
         }
         let id = settings.authentication_id.as_ref();
-        Some(Plan {
+        Some(InspectionPlan {
             id: Arc::clone(id.unwrap_or(&self.hostname)),
             removes_forged,
             verification: self.transaction.verification.take(),
-            marks: self.listings(submits).iter().map(Listed::mark).collect(),
+            block_list_fields: self
+                .listings(submits)
+                .iter()
+                .map(BlockListHit::header_field)
+                .collect(),
             milters,
         })
     }
 
-    fn listings(&self, submits: bool) -> &[Listed] {
-        let listed = self.listed.as_deref().filter(|_| !submits);
+    fn listings(&self, submits: bool) -> &[BlockListHit] {
+        let listed = self.block_list_hits.as_deref().filter(|_| !submits);
         listed.unwrap_or_default()
     }
 
@@ -147,10 +160,10 @@ impl Conversation {
         &mut self,
         inspection: Inspection,
         transaction: &Transaction,
-        incoming: &mut Incoming,
+        incoming: &mut IncomingMessage,
         commit: &mut Commit,
         findings: &mut Findings,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), NotQueued> {
         let Inspection {
             plan,
             mut held,
@@ -160,21 +173,21 @@ impl Conversation {
         if let Some(header) = header {
             commit.header = header;
         }
-        let listed = self.listings(transaction.submits).first();
+        let listed = self.listings(transaction.is_submission).first();
         findings.block_list = listed.map(|listed| listed.name.clone());
-        let (mut fields, mut client_name) = (plan.marks, None);
+        let (mut fields, mut client_name) = (plan.block_list_fields, None);
         if let Some(verification) = plan.verification {
             let began = Instant::now();
             let results = verification.finish().await;
             metrics::histogram!("postroad_verification_seconds").record(began.elapsed());
-            note(&results, findings);
-            enforce(transaction.modes, &results)
-                .map_err(|reply| Stopped::Refused(reply, "dmarc"))?;
+            record_results(&results, findings);
+            enforce_dmarc(transaction.modes, &results)
+                .map_err(|reply| NotQueued::Refused(reply, "dmarc"))?;
             // A return path that SPF proves is not forged, whatever DMARC says of From.
             let spf = results.spf().outcome;
             let is_proven = spf == Outcome::Pass || transaction.owns_return_path;
             if !is_proven && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
-                incoming.report_nothing();
+                incoming.suppress_dsns();
             }
             fields.insert_str(0, &results.field(&plan.id));
             client_name = results.iprev.name;
@@ -184,12 +197,12 @@ impl Conversation {
         let mut content = content.unwrap_or_default();
         if plan.milters.is_empty() {
             incoming.prepend(fields.as_bytes());
-            incoming.gather(&content).await;
+            incoming.buffer_content(&content).await;
             return Ok(());
         }
 
-        let unreachable = || Stopped::Refused(Reply::queue_unreachable(), "unreachable");
-        let id = incoming.draw_id().await.ok_or_else(unreachable)?.id;
+        let unreachable = || NotQueued::Refused(Reply::queue_unreachable(), "unreachable");
+        let id = incoming.assign_id().await.ok_or_else(unreachable)?.id;
         content.reserve_exact(fields.len());
         content.splice(..0, fields.bytes());
         let account = self.client().account;
@@ -197,7 +210,7 @@ impl Conversation {
             hostname: &self.hostname,
             listener: &self.listener.name,
             queue_id: &id.to_string(),
-            client: self.who.client,
+            client: self.peer.client,
             client_name: client_name.as_deref(),
             helo: self.smtp.helo().unwrap_or_default(),
             tls: self.tls.as_ref().map(|tls| (tls.version, &*tls.cipher)),
@@ -207,18 +220,25 @@ impl Conversation {
         let (milters, bytes_max) = (&self.node.milters, self.message_bytes_max);
         let filtered = milters.filter(&plan.milters, &session, content.into(), bytes_max);
         let filtered = filtered.await;
-        let decisive = filtered.runs.iter().rfind(|run| run.word() != "accept");
-        findings.milter = decisive.map(|run| format!("{}: {}", run.name, run.word()));
+        let decisive = filtered
+            .runs
+            .iter()
+            .rfind(|run| run.metric_label() != "accept");
+        findings.milter = decisive.map(|run| format!("{}: {}", run.name, run.metric_label()));
         match filtered.verdict {
             milter::Verdict::Accept => {}
-            milter::Verdict::Refuse(reply) => return Err(Stopped::Refused(reply, "milter")),
-            milter::Verdict::Discard => return Err(Stopped::Discarded(id)),
-            milter::Verdict::Hold(_) if !incoming.knows_parts() => {
-                return Err(Stopped::Refused(Reply::cannot_hold(), "milter"));
+            milter::Verdict::Refuse(reply) => return Err(NotQueued::Refused(reply, "milter")),
+            milter::Verdict::Discard => return Err(NotQueued::Discarded(id)),
+            milter::Verdict::Hold(_) if !incoming.supports_split_messages() => {
+                return Err(NotQueued::Refused(Reply::cannot_hold(), "milter"));
             }
             milter::Verdict::Hold(reason) => {
                 let recipients = transaction.admissions.len();
-                incoming.hold(transaction.room.fitting(&reason, recipients));
+                incoming.hold(
+                    transaction
+                        .recipient_budget
+                        .truncate_hold_reason(&reason, recipients),
+                );
                 findings.held = Some(reason);
             }
         }
@@ -232,14 +252,14 @@ impl Conversation {
         if filtered.changed {
             commit.eight_bit = !header.is_ascii() || !body.is_ascii();
         }
-        incoming.gather(header).await;
-        incoming.gather(body).await;
+        incoming.buffer_content(header).await;
+        incoming.buffer_content(body).await;
         Ok(())
     }
 }
 
 /// For metrics and the log.
-fn note(results: &Results, findings: &mut Findings) {
+fn record_results(results: &Results, findings: &mut Findings) {
     let [spf, dkim, dmarc] = [
         ("spf", results.spf().outcome),
         ("dkim", results.dkim_outcome()),
@@ -255,7 +275,7 @@ fn note(results: &Results, findings: &mut Findings) {
 }
 
 /// Refuses where the author's domain asks for that (RFC 9989 section 5.4) and the recipients' domains agree.
-fn enforce(modes: Modes, results: &Results) -> Result<(), Reply> {
+fn enforce_dmarc(modes: VerificationModes, results: &Results) -> Result<(), Reply> {
     let dmarc = results.dmarc();
     let disposition = match results.disposition() {
         Policy::Reject => Disposition::Reject {

@@ -9,19 +9,19 @@ use policy::{Admission, Recipient, Refusal, Verdict};
 use resource::Catalog;
 use smtp::server::{Answer, Commit, Question};
 
-use super::checks::Stopped;
-use super::{Conversation, Transaction};
+use super::checks::NotQueued;
+use super::{SessionDriver, Transaction};
 use crate::append::{Client, Outcome};
-use crate::call_forward::Asker;
+use crate::call_forward::CheckContext;
 use crate::lock;
 use crate::log::Findings;
-use crate::quota::Counted;
+use crate::quota::QuotaReservation;
 
-impl Conversation {
+impl SessionDriver {
     pub(super) async fn decide(&mut self, question: Question) -> io::Result<Answer> {
         let answer = match question {
             Question::Connect => {
-                self.pause().await?;
+                self.delay_greeting().await?;
                 self.connect()
             }
             Question::Login(login) => return Box::pin(self.log_in(login)).await,
@@ -57,7 +57,7 @@ impl Conversation {
     /// What is declared at present.
     pub(super) fn catalog(&self) -> Verdict<Arc<Catalog>> {
         let catalog = self.node.catalog();
-        catalog.ok_or_else(|| Refusal::of(Reply::no_configuration()))
+        catalog.ok_or_else(|| Refusal::from_reply(Reply::no_configuration()))
     }
 
     fn mail(&mut self, return_path: ReversePath, priority: i8) -> Result<(), Reply> {
@@ -89,7 +89,7 @@ impl Conversation {
         let domain = return_path.mailbox().map(Mailbox::destination);
         let domain = domain.as_ref().map(|domain| domain.as_str());
         Ok(Transaction {
-            submits: policy::submits(&catalog, &client),
+            is_submission: policy::submits(&catalog, &client),
             owns_return_path: policy::may_relay(&catalog, &client, domain),
             quota,
             ..Transaction::default()
@@ -102,26 +102,26 @@ impl Conversation {
         dsn: &RecipientDsn,
     ) -> io::Result<Result<(), Reply>> {
         let postmaster = self.node.postmaster(recipient);
-        let taker = postmaster.as_ref().unwrap_or(recipient);
-        let feedback = self.feedback(taker);
+        let mailbox = postmaster.as_ref().unwrap_or(recipient);
+        let feedback = self.feedback(mailbox);
         let is_feedback = feedback.is_some();
-        let mut verdict = feedback.unwrap_or_else(|| self.admission(taker, postmaster.is_some()));
+        let mut verdict = feedback.unwrap_or_else(|| self.admission(mailbox, postmaster.is_some()));
         if verdict.is_ok()
-            && let Err(refusal) = self.screen(recipient).await?
+            && let Err(refusal) = self.check_block_lists(recipient).await?
         {
             verdict = Err(refusal);
         }
         if verdict.is_ok()
             && !is_feedback
             && postmaster.is_none()
-            && let Err(refusal) = self.exists(taker).await?
+            && let Err(refusal) = self.check_recipient_exists(mailbox).await?
         {
             verdict = Err(refusal);
         }
-        let taken = verdict.and_then(|admission| self.take(taker, admission, dsn));
+        let taken = verdict.and_then(|admission| self.add_recipient(mailbox, admission, dsn));
         self.transaction.is_feedback |= is_feedback && taken.is_ok();
         if taken.is_ok() {
-            self.begin_verification(taker);
+            self.begin_verification(mailbox);
         }
         Ok(taken.map_err(|refusal| {
             let code = refusal.reply.code.to_string();
@@ -142,12 +142,13 @@ impl Conversation {
             sender: sender.as_ref().map(|domain| domain.as_str()),
             destination: &taker.destination(),
             postmaster,
-            admitted: first.filter(|_| !self.node.appender.knows_parts()),
+            admitted: first.filter(|_| !self.node.appender.supports_split_messages()),
         };
         let (catalog, client) = (self.catalog()?, self.client());
         let admission = policy::recipient(&catalog, &client, question).map_err(|refusal| {
             let source = self.node.address_source();
-            self.who.explain(source, &catalog, question.sender, refusal)
+            self.peer
+                .explain(source, &catalog, question.sender, refusal)
         })?;
         // The administrator chose the postmaster's address.
         if !postmaster {
@@ -157,39 +158,51 @@ impl Conversation {
     }
 
     /// Refuses an address of ours that does not exist.
-    async fn exists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
+    async fn check_recipient_exists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
         let catalog = match self.catalog() {
             Ok(catalog) => catalog,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        let targets = match policy::exists(&catalog, recipient) {
+        let targets = match policy::recipient_exists(&catalog, recipient) {
             Ok(Some(targets)) => targets,
             Ok(None) => return Ok(Ok(())),
             Err(refusal) => return Ok(Err(refusal)),
         };
         // What was answered before does not wait for it.
         self.flush().await?;
-        let asker = Asker {
+        let asker = CheckContext {
             hostname: &self.hostname,
             detail: self.node.log_addresses(),
             catalog: &catalog,
         };
-        let asked = Box::pin(self.node.call_forward.ask(&targets, recipient, asker));
-        Ok(asked.await.map_err(|refused| {
+        let check = Box::pin(
+            self.node
+                .call_forward
+                .verify_recipient(&targets, recipient, asker),
+        );
+        Ok(check.await.map_err(|refused| {
             let reply = Reply::unknown_recipient().with_text(refused.text.to_string());
-            Refusal::new(reply, &*refused.why)
+            Refusal::new(reply, &*refused.reason)
         }))
     }
 
     /// Takes a recipient into the transaction, if there is room for it.
-    fn take(&mut self, taker: &Mailbox, admission: Admission, dsn: &RecipientDsn) -> Verdict {
+    fn add_recipient(
+        &mut self,
+        mailbox: &Mailbox,
+        admission: Admission,
+        dsn: &RecipientDsn,
+    ) -> Verdict {
         let transaction = &mut self.transaction;
         if let Some(quota) = &transaction.quota {
             let recipients = transaction.admissions.len() + 1;
             lock(&self.node.hourly).check(quota, recipients, Instant::now())?;
         }
-        if !transaction.room.take(taker, &admission, dsn) {
-            return Err(Refusal::too_many());
+        if !transaction
+            .recipient_budget
+            .try_reserve(mailbox, &admission, dsn)
+        {
+            return Err(Refusal::too_many_recipients());
         }
         transaction.admissions.push(admission);
         Ok(())
@@ -202,12 +215,12 @@ impl Conversation {
             return Err(Reply::try_again());
         }
         if let Some(quota) = &self.transaction.quota {
-            let counted = Counted::new(self.node.clone(), quota.clone(), admissions.len());
+            let counted = QuotaReservation::new(self.node.clone(), quota.clone(), admissions.len());
             let counted = counted.map_err(|refusal| {
                 self.log().sender_refused(&envelope.return_path, &refusal);
                 refusal.reply()
             })?;
-            self.transaction.counted = Some(counted);
+            self.transaction.quota_reservation = Some(counted);
         }
         let mut envelope = Arc::unwrap_or_clone(envelope);
         // The sender may be forged, so the queue must never report to it.
@@ -222,13 +235,13 @@ impl Conversation {
         let catalog = self.catalog().map_err(|refusal| refusal.reply())?;
         let plan = self.plan(&catalog, &envelope);
         let client = Client {
-            address: self.who.client.ip(),
+            address: self.peer.client.ip(),
             helo: self.smtp.helo().unwrap_or_default().into(),
             protocol: self.smtp.protocol(),
-            listener: self.who.listener.clone(),
+            listener: self.peer.listener.clone(),
             tls: self.tls.clone(),
-            greeted_by: self.hostname.clone(),
-            submits: self.transaction.submits,
+            server_name: self.hostname.clone(),
+            is_submitter: self.transaction.is_submission,
         };
         let appender = &self.node.appender;
         let mut incoming =
@@ -270,15 +283,15 @@ impl Conversation {
         }
         match checked {
             Ok(()) => {}
-            Err(Stopped::Refused(reply, why)) => {
+            Err(NotQueued::Refused(reply, reason)) => {
                 self.log()
-                    .not_queued(incoming.id(), &commit, &reply, why, &findings);
-                count(why);
+                    .not_queued(incoming.id(), &commit, &reply, reason, &findings);
+                count(reason);
                 return Answer::Refuse(reply);
             }
-            Err(Stopped::Discarded(id)) => {
-                if let Some(counted) = transaction.counted {
-                    counted.keep();
+            Err(NotQueued::Discarded(id)) => {
+                if let Some(counted) = transaction.quota_reservation {
+                    counted.commit();
                 }
                 self.log().discarded(id, &commit, &findings);
                 count("discarded");
@@ -288,15 +301,15 @@ impl Conversation {
         let priority = policy::priority(transaction.priority, &transaction.admissions);
         let outcome = incoming.finish(&commit, priority).await;
         if let (Outcome::Queued(_) | Outcome::Unknown(_), Some(counted)) =
-            (&outcome, transaction.counted)
+            (&outcome, transaction.quota_reservation)
         {
-            counted.keep();
+            counted.commit();
         }
         let seconds = began.elapsed().as_secs_f64();
         let mut principals = transaction.admissions.into_iter();
         let principal = principals.find_map(|admission| admission.principal);
         let log = self.log();
-        let (word, answer) = match outcome {
+        let (outcome_label, answer) = match outcome {
             Outcome::Queued(id) => {
                 log.accepted(id, &commit, principal.as_deref(), seconds, &findings);
                 let reply = match priority == transaction.priority {
@@ -305,16 +318,16 @@ impl Conversation {
                 };
                 ("queued", Answer::Committed(reply))
             }
-            Outcome::Refused(id, reply, why) => {
-                log.not_queued(id, &commit, &reply, why, &findings);
-                (why, Answer::Refuse(reply))
+            Outcome::Refused(id, reply, reason) => {
+                log.not_queued(id, &commit, &reply, reason, &findings);
+                (reason, Answer::Refuse(reply))
             }
             Outcome::Unknown(id) => {
                 log.unknown(id, &commit);
                 ("unknown", Answer::CloseSilently)
             }
         };
-        count(word);
+        count(outcome_label);
         metrics::histogram!("postroad_append_seconds").record(seconds);
         answer
     }

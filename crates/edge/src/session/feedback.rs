@@ -3,9 +3,9 @@
 use mail::{Mailbox, Reply};
 use policy::{Admission, Refusal, Verdict};
 
-use super::Conversation;
+use super::SessionDriver;
 
-impl Conversation {
+impl SessionDriver {
     /// The verdict if this recipient, or an earlier one, is a feedback address. Such a message has one recipient only, because it is
     /// queued with the null return path and may be forwarded to another domain.
     pub(super) fn feedback(&self, recipient: &Mailbox) -> Option<Verdict<Admission>> {
@@ -15,13 +15,13 @@ impl Conversation {
             return None;
         }
         if !self.transaction.admissions.is_empty() {
-            let why = "a bounce or complaint needs a transaction of its own";
-            return Some(Err(Refusal::new(Reply::too_many_recipients(), why)));
+            let reason = "a bounce or complaint needs a transaction of its own";
+            return Some(Err(Refusal::new(Reply::too_many_recipients(), reason)));
         }
         // Until then an older delivery node could lease the message, and would send it on.
         if !self.node.appender.queue.records().available() {
-            let why = "late bounces need version 5 of the stored format; `postroad upgrade` shows what it waits for";
-            return Some(Err(Refusal::new(Reply::try_again(), why)));
+            let reason = "late bounces need version 5 of the stored format; `postroad upgrade` shows what it waits for";
+            return Some(Err(Refusal::new(Reply::try_again(), reason)));
         }
         admission.map(Ok)
     }

@@ -9,13 +9,13 @@ use policy::{Client, Refusal};
 use sasl::server::Login;
 use smtp::server::Answer;
 
-use super::Conversation;
+use super::SessionDriver;
 use crate::{lock, logins, permit, ready};
 
 /// Characters that the log shows of a username that no account has. People type their password where the name belongs.
-const UNKNOWN_SHOWN: usize = 3;
+const UNKNOWN_USERNAME_LOG_CHARS: usize = 3;
 
-impl Conversation {
+impl SessionDriver {
     pub(super) async fn log_in(&mut self, login: Login) -> io::Result<Answer> {
         if self.node.config.any_login {
             count("accepted");
@@ -28,7 +28,7 @@ impl Conversation {
             Err(refusal) => return Ok(Answer::Refuse(refusal.reply())),
         };
         let username = login.username().to_owned();
-        if self.is_crowding(&username) {
+        if self.has_too_many_delayed_logins(&username) {
             count("unavailable");
             return Ok(Answer::Refuse(Reply::too_many_sessions()));
         }
@@ -42,12 +42,12 @@ impl Conversation {
                 let cluster = self.node.appender.queue.view();
                 let verifiers =
                     logins::verifiers(found.as_deref(), &username, cluster.cluster_id());
-                self.proves = found;
+                self.pending_account = found;
                 let nonce = format!("{:032x}", rand::random::<u128>());
                 return Ok(Answer::Verifiers { verifiers, nonce });
             }
             Login::Proven { proven, .. } => {
-                client.account = self.proves.take();
+                client.account = self.pending_account.take();
                 shown = proven;
                 shown.is_some()
             }
@@ -90,28 +90,28 @@ impl Conversation {
     }
 
     fn source(&self) -> Option<IpAddr> {
-        let address = self.who.counted_address(self.node.address_source());
+        let address = self.peer.counted_address(self.node.address_source());
         address.map(permit::source)
     }
 
     /// Failed logins under this name occupy half of the sessions that the source may have. A further password is not checked: an answer
     /// without a delay would let the client guess at full speed.
-    fn is_crowding(&self, username: &str) -> bool {
+    fn has_too_many_delayed_logins(&self, username: &str) -> bool {
         let (source, settings) = (self.source(), self.node.settings());
-        let places = source.map_or(settings.connections, |_| settings.connections_per_source);
+        let max_sessions = source.map_or(settings.connections, |_| settings.connections_per_source);
         let waiting = lock(&self.node.logins.failed).waiting(username, source, Instant::now());
-        waiting > places / 2
+        waiting > max_sessions / 2
     }
 
     /// Says why in the log, and lets the client wait.
     async fn refuse_login(&self, client: &Client, username: &str, refusal: &Refusal) -> Answer {
-        let first = username.chars().take(UNKNOWN_SHOWN);
+        let first = username.chars().take(UNKNOWN_USERNAME_LOG_CHARS);
         let first: String = first.filter(|c| !c.is_control()).collect();
         let known = client.account.as_ref();
         let known = known.map(|account| account.username.to_string());
         let shown = known.unwrap_or_else(|| format!("{first}..."));
         let mechanism = self.smtp.login_with();
-        self.log().login_refused(&shown, mechanism, &refusal.why);
+        self.log().login_refused(&shown, mechanism, &refusal.reason);
         let wait = lock(&self.node.logins.failed).add(username, self.source(), Instant::now());
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

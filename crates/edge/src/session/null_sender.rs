@@ -6,12 +6,12 @@ use mail::author::Authors;
 use policy::{Admission, Refusal, Verdict};
 use resource::Catalog;
 
-use super::{Conversation, Transaction};
-use crate::append::Incoming;
-use crate::append_request::Room;
-use crate::quota::Counted;
+use super::{SessionDriver, Transaction};
+use crate::append::IncomingMessage;
+use crate::append_request::RecipientBudget;
+use crate::quota::QuotaReservation;
 
-impl Conversation {
+impl SessionDriver {
     /// Gives such a message to its tenant and counts it against that tenant's limits. Does nothing
     /// for other mail.
     pub(super) fn assign_null_sender(
@@ -19,7 +19,7 @@ impl Conversation {
         catalog: &Catalog,
         authors: Option<&Authors>,
         transaction: &mut Transaction,
-        incoming: &mut Incoming,
+        incoming: &mut IncomingMessage,
     ) -> Verdict {
         let client = self.client();
         let envelope = incoming.envelope();
@@ -30,24 +30,28 @@ impl Conversation {
         let Some(sender) = policy::null_sender(catalog, &client, authors) else {
             return Ok(());
         };
-        let (mut room, no_dsn) = (Room::default(), RecipientDsn::default());
+        let (mut room, no_dsn) = (RecipientBudget::default(), RecipientDsn::default());
         let mut admissions: Vec<Admission> = Vec::new();
         let first = envelope.recipients.iter().zip(&transaction.admissions);
         for (number, (recipient, first)) in first.enumerate() {
             let admission = policy::readmit(catalog, sender, recipient, first);
             let dsn = envelope.recipient_dsn.get(&number).unwrap_or(&no_dsn);
-            if !room.take(recipient, &admission, dsn) {
-                return Err(Refusal::too_many());
+            if !room.try_reserve(recipient, &admission, dsn) {
+                return Err(Refusal::too_many_recipients());
             }
             admissions.push(admission);
         }
         if let Some(quota) = policy::network_quota(sender, self.node.appender.queue.edges()) {
-            transaction.counted = Some(Counted::new(self.node.clone(), quota, admissions.len())?);
+            transaction.quota_reservation = Some(QuotaReservation::new(
+                self.node.clone(),
+                quota,
+                admissions.len(),
+            )?);
         }
         // Before version 4 of the stored format, all recipients of a message have one owner.
-        if incoming.knows_parts() || admissions.windows(2).all(|two| two[0] == two[1]) {
-            incoming.readmit(admissions.clone());
-            (transaction.admissions, transaction.room) = (admissions, room);
+        if incoming.supports_split_messages() || admissions.windows(2).all(|two| two[0] == two[1]) {
+            incoming.set_admissions(admissions.clone());
+            (transaction.admissions, transaction.recipient_budget) = (admissions, room);
         }
         Ok(())
     }

@@ -52,11 +52,11 @@ async fn a_message_gets_250_and_arrives_byte_for_byte_behind_its_trace_header() 
         ("127.0.0.1", "e1")
     );
     assert_eq!(facts.trace_context.len(), 55);
-    assert!(client.ask("QUIT").await.starts_with("221 "));
+    assert!(client.command("QUIT").await.starts_with("221 "));
 }
 
 #[tokio::test]
-async fn nobody_hears_250_before_the_queue_has_answered() {
+async fn no_250_before_queue_responds() {
     let world = World::new().await;
     let mut client = world.client().await;
     client
@@ -81,26 +81,26 @@ async fn outcomes_of_the_queue_become_replies() {
         ("busy", "451 4.3.0"),
         ("good", "250 2.0.0"),
     ] {
-        let said = client
+        let response = client
             .mail(
                 &format!("{sender}@client.example"),
                 &["b@else.example"],
                 b"a: b\r\n\r\n",
             )
             .await;
-        assert!(said.starts_with(reply), "{sender}: {said}");
+        assert!(response.starts_with(reply), "{sender}: {response}");
     }
     assert_eq!(world.store.messages().len(), 1);
     // Written and never answered: the connection ends without a word.
-    let said = client
+    let response = client
         .mail("never@client.example", &["b@else.example"], b"a: b\r\n\r\n")
         .await;
-    assert_eq!(said, "");
+    assert_eq!(response, "");
 }
 
 /// They were refused, and other servers take them.
 #[tokio::test]
-async fn addresses_outside_the_rules_reach_the_tenant_and_the_destination_that_they_mean() {
+async fn nonstandard_addresses_get_correct_tenant_and_destination() {
     let world = World::new().await;
     let mut client = world.client().await;
     for (to, kept, destination, tenant) in [
@@ -133,7 +133,7 @@ async fn addresses_outside_the_rules_reach_the_tenant_and_the_destination_that_t
 }
 
 #[tokio::test]
-async fn twenty_sessions_at_once_mix_nothing_up() {
+async fn concurrent_sessions_keep_messages_separate() {
     let world = World::new().await;
     let mut tasks = Vec::new();
     for n in 0..20 {
@@ -230,7 +230,7 @@ async fn a_large_message_passes_when_memory_is_short() {
 }
 
 #[tokio::test]
-async fn a_slow_message_is_sent_as_it_comes_and_a_lost_upload_is_told_at_the_dot() {
+async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
     let world = World::with(
         |config| config.chunk_after = Duration::from_millis(50),
         Duration::from_secs(120),
@@ -256,7 +256,7 @@ async fn a_slow_message_is_sent_as_it_comes_and_a_lost_upload_is_told_at_the_dot
 }
 
 #[tokio::test]
-async fn what_a_client_uploaded_before_it_left_is_not_kept() {
+async fn aborted_upload_is_discarded() {
     let world = World::new().await;
     let content = "x\r\n".repeat(1 << 20);
     for breaks_off in [true, false] {
@@ -303,11 +303,11 @@ async fn a_drain_ends_idle_sessions_and_finishes_the_message_in_progress() {
     tokio::time::sleep(Duration::from_millis(50)).await;
 
     world.stop.cancel();
-    assert!(idle.rest().await.starts_with("421 4.3.2"));
+    assert!(idle.read_to_end().await.starts_with("421 4.3.2"));
     let drained = tokio::spawn(world.edge.take().unwrap().drained());
     busy.send(b" and half\r\n.\r\n").await;
     assert!(busy.reply().await.starts_with("250 "));
-    assert!(busy.rest().await.starts_with("421 4.3.2"));
+    assert!(busy.read_to_end().await.starts_with("421 4.3.2"));
     tokio::time::timeout(Duration::from_secs(5), drained)
         .await
         .unwrap()
@@ -334,11 +334,11 @@ async fn a_session_that_does_not_end_is_cut_off_after_the_drain_time() {
     tokio::time::timeout(Duration::from_secs(5), drained)
         .await
         .unwrap();
-    assert_eq!(stuck.rest().await, "");
+    assert_eq!(stuck.read_to_end().await, "");
 }
 
 #[tokio::test]
-async fn sessions_are_bounded_in_all_and_by_source() {
+async fn session_limit_per_source_is_enforced() {
     let world = World::with(
         |config| config.settings.connections_per_source = 2,
         Duration::from_secs(120),
@@ -348,7 +348,7 @@ async fn sessions_are_bounded_in_all_and_by_source() {
     assert!(
         Client::connect(world.address)
             .await
-            .rest()
+            .read_to_end()
             .await
             .starts_with("421 4.7.0")
     );
@@ -370,45 +370,45 @@ async fn sessions_are_bounded_in_all_and_by_source() {
 }
 
 #[tokio::test]
-async fn what_is_declared_holds_from_the_next_command_on() {
+async fn config_change_applies_from_next_command() {
     let world = World::new().await;
     let mut client = world.client().await;
     assert!(
         client
-            .ask("MAIL FROM:<a@client.example>")
+            .command("MAIL FROM:<a@client.example>")
             .await
             .starts_with("250 ")
     );
     assert!(
         client
-            .ask("RCPT TO:<b@else.example>")
+            .command("RCPT TO:<b@else.example>")
             .await
             .starts_with("250 ")
     );
     assert!(
         client
-            .ask("RCPT TO:<b@inbound.example>")
+            .command("RCPT TO:<b@inbound.example>")
             .await
             .starts_with("452 4.5.3"),
         "another tenant"
     );
-    assert!(client.ask("RSET").await.starts_with("250 "));
+    assert!(client.command("RSET").await.starts_with("250 "));
     assert!(
         client
-            .ask("MAIL FROM:<a@stranger.example>")
+            .command("MAIL FROM:<a@stranger.example>")
             .await
             .starts_with("250 "),
         "decided at RCPT"
     );
     assert!(
         client
-            .ask("RCPT TO:<b@else.example>")
+            .command("RCPT TO:<b@else.example>")
             .await
             .starts_with("550 5.7.1")
     );
     assert!(
         client
-            .ask("RCPT TO:<b@inbound.example>")
+            .command("RCPT TO:<b@inbound.example>")
             .await
             .starts_with("250 ")
     );
@@ -416,7 +416,7 @@ async fn what_is_declared_holds_from_the_next_command_on() {
     world.catalog.send_replace(catalog(""));
     assert!(
         client
-            .ask("RCPT TO:<c@inbound.example>")
+            .command("RCPT TO:<c@inbound.example>")
             .await
             .starts_with("550 5.7.1")
     );
@@ -424,7 +424,7 @@ async fn what_is_declared_holds_from_the_next_command_on() {
     assert!(
         Client::connect(world.address)
             .await
-            .rest()
+            .read_to_end()
             .await
             .starts_with("421 4.3.2")
     );

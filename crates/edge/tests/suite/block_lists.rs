@@ -16,24 +16,24 @@ fn answer(dns: &dns::Scripted, zone: &str, client: &str, answer: &str) {
 }
 
 /// A list that passes its controls and has `STRANGER` and `SUBMITTER`.
-async fn listing(version: u32, zone: &str, more: &str) -> Border {
+async fn listing(version: u32, zone: &str, more: &str) -> InboundFixture {
     let pool = format!("postmaster: root@else.example, blockLists: [{{zone: {zone}{more}}}]");
-    let border = Border::with(version, &pool, |_| {}).await;
+    let border = InboundFixture::with(version, &pool, |_| {}).await;
     for client in ["127.0.0.2", STRANGER, SUBMITTER] {
         answer(&border.dns, zone, client, "127.0.0.2");
     }
     border
 }
 
-async fn recipient(border: &Border, address: &str) -> String {
+async fn recipient(border: &InboundFixture, address: &str) -> String {
     let mut client = border.client(address).await;
     assert!(
         client
-            .ask(&format!("MAIL FROM:<{FROM}>"))
+            .command(&format!("MAIL FROM:<{FROM}>"))
             .await
             .starts_with("250 ")
     );
-    client.ask(&format!("RCPT TO:<{TO}>")).await
+    client.command(&format!("RCPT TO:<{TO}>")).await
 }
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn a_listed_client_is_refused_at_rcpt_and_reaches_the_postmaster() {
         "554 5.7.1 <a@off.example>: 198.51.100.7 is on the block list bl.lists.example: see the list's page"
     );
     for to in ["Postmaster", "postmaster@off.example"] {
-        let stored = border.taken(STRANGER, &[to], CONTENT).await;
+        let stored = border.send_accepted(STRANGER, &[to], CONTENT).await;
         assert!(
             stored
                 .text
@@ -57,7 +57,7 @@ async fn a_listed_client_is_refused_at_rcpt_and_reaches_the_postmaster() {
     }
     assert!(
         border
-            .taken(BANK, &[TO], CONTENT)
+            .send_accepted(BANK, &[TO], CONTENT)
             .await
             .text
             .starts_with("Received: ")
@@ -65,7 +65,7 @@ async fn a_listed_client_is_refused_at_rcpt_and_reaches_the_postmaster() {
     let before = border.dns.questions();
     assert!(
         border
-            .taken(SUBMITTER, &[TO], CONTENT)
+            .send_accepted(SUBMITTER, &[TO], CONTENT)
             .await
             .text
             .starts_with("Received: ")
@@ -78,10 +78,10 @@ async fn mark_adds_a_field_in_each_version() {
     for version in VERSIONS {
         let border = listing(version, "bl.example", ", action: Mark").await;
         let content = large(2 << 20);
-        let stored = border.taken(STRANGER, &[TO], &content).await;
+        let stored = border.send_accepted(STRANGER, &[TO], &content).await;
         let mark = "X-Postroad-Block-List: bl.example; client=198.51.100.7; answer=127.0.0.2\r\nReceived: ";
         assert!(stored.text.starts_with(mark) && stored.content() == content);
-        stored.knows_its_header_size();
+        stored.assert_header_size();
     }
 }
 
@@ -94,7 +94,7 @@ async fn only_the_declared_answers_count() {
 }
 
 #[tokio::test]
-async fn a_list_that_fails_a_control_or_does_not_answer_refuses_nobody() {
+async fn broken_or_unresponsive_list_rejects_nobody() {
     let everybody = AddressAnswer::Found(vec!["127.0.0.2".parse().unwrap()]);
     for (name, answer) in [
         ("2.0.0.127.bl.example", AddressAnswer::NoDomain),
@@ -107,7 +107,7 @@ async fn a_list_that_fails_a_control_or_does_not_answer_refuses_nobody() {
         let border = listing(VERSIONS[0], "bl.example", "").await;
         assert!(recipient(&border, STRANGER).await.starts_with("554 "));
         border.dns.set_addresses(name, answer);
-        let stored = border.taken(STRANGER, &[TO], CONTENT).await;
+        let stored = border.send_accepted(STRANGER, &[TO], CONTENT).await;
         assert!(stored.text.starts_with("Received: "), "{name}");
     }
 }
@@ -119,7 +119,7 @@ async fn a_listed_client_may_log_in_and_is_not_marked_then() {
         config.certificates = Some(made.unwrap().into());
         config.auth = AuthUse::Optional;
     };
-    let border = Border::with(VERSIONS[0], "", adjust).await;
+    let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
     let pool = "---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: edge}\n\
                 spec: {blockLists: [{zone: bl.example}]}\n";
     border
@@ -130,17 +130,17 @@ async fn a_listed_client_may_log_in_and_is_not_marked_then() {
         answer(&border.dns, "bl.example", client, "127.0.0.2");
     }
     let mut plain = border.client(STRANGER).await;
-    plain.ask("STARTTLS").await;
+    plain.command("STARTTLS").await;
     let mut client = crate::tls::secure(plain.0.into_inner(), "mx.test").await;
-    client.ask("EHLO laptop.example").await;
-    client.ask("MAIL FROM:<a@client.example>").await;
+    client.command("EHLO laptop.example").await;
+    client.command("MAIL FROM:<a@client.example>").await;
     assert!(
         client
-            .ask("RCPT TO:<a@inbound.example>")
+            .command("RCPT TO:<a@inbound.example>")
             .await
             .starts_with("554 ")
     );
-    client.ask("RSET").await;
+    client.command("RSET").await;
     let reply = logins::log_in(&mut client, Mechanism::Plain, "ann", "right").await;
     assert!(reply.starts_with("235 "), "{reply}");
     let content = b"From: a@client.example\r\n\r\n";

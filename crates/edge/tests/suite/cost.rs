@@ -80,7 +80,7 @@ async fn cost_of_a_login() {
         let micros = (edge_ticks() - before) as f64 * 1e4 / MESSAGES as f64;
         println!("{micros:.0} us CPU a session under TLS, login: {with:?}");
     }
-    let verifier = Verifier::of_password("right", [1; sasl::SALT_OCTETS]);
+    let verifier = Verifier::from_password("right", [1; sasl::SALT_BYTES]);
     let began = Instant::now();
     assert!((0..100).all(|_| verifier.verifies("right")));
     println!("{:?} for the check of a password", began.elapsed() / 100);

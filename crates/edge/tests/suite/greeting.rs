@@ -7,7 +7,7 @@ use crate::world::{Client, World};
 const LONG: Duration = Duration::from_secs(120);
 
 #[tokio::test]
-async fn who_talks_before_the_greeting_is_refused_and_who_waits_is_greeted() {
+async fn early_talker_is_rejected_and_waiting_client_is_greeted() {
     let pause = Duration::from_millis(700);
     let world = World::with(|config| config.settings.greeting_pause = pause, LONG).await;
     let mut early = Client::connect(world.address).await;
@@ -19,12 +19,12 @@ async fn who_talks_before_the_greeting_is_refused_and_who_waits_is_greeted() {
     let mut patient = Client::connect(world.address).await;
     assert!(patient.reply().await.starts_with("220 "));
     assert!(began.elapsed() >= pause);
-    let reply = patient.ask("EHLO [127.0.0.1]").await;
+    let reply = patient.command("EHLO [127.0.0.1]").await;
     assert!(reply.starts_with("250"), "{reply}");
 }
 
 #[tokio::test]
-async fn without_a_pause_nobody_waits_and_nobody_is_refused_for_talking() {
+async fn early_talker_is_accepted_without_greeting_pause() {
     let world = World::new().await;
     let mut early = Client::connect(world.address).await;
     early.send(b"EHLO [127.0.0.1]\r\n").await;
@@ -51,13 +51,13 @@ async fn the_postmaster_is_reachable_by_anybody_once_it_is_declared() {
     // Nobody else is.
     assert!(
         client
-            .ask("MAIL FROM:<x@spam.example>")
+            .command("MAIL FROM:<x@spam.example>")
             .await
             .starts_with("250 ")
     );
-    let reply = client.ask("RCPT TO:<ops@else.example>").await;
+    let reply = client.command("RCPT TO:<ops@else.example>").await;
     assert!(reply.starts_with("550 5.7.1"), "{reply}");
-    let reply = client.ask("RCPT TO:<hostmaster@mx.test>").await;
+    let reply = client.command("RCPT TO:<hostmaster@mx.test>").await;
     assert!(reply.starts_with("550 5.7.1"), "{reply}");
 }
 
@@ -67,10 +67,10 @@ async fn without_a_declared_postmaster_its_mail_is_refused() {
     let mut client = world.client().await;
     assert!(
         client
-            .ask("MAIL FROM:<x@spam.example>")
+            .command("MAIL FROM:<x@spam.example>")
             .await
             .starts_with("250 ")
     );
-    let reply = client.ask("RCPT TO:<Postmaster>").await;
+    let reply = client.command("RCPT TO:<Postmaster>").await;
     assert!(reply.starts_with("550 5.7.1"), "{reply}");
 }

@@ -15,7 +15,7 @@ use crate::world::{Client, DECLARED, World, catalog};
 
 /// An account that may send as client.example; `more` ends its spec.
 pub fn with_account(more: &str) -> String {
-    let verifier = Verifier::of_password("right", [1; sasl::SALT_OCTETS]);
+    let verifier = Verifier::from_password("right", [1; sasl::SALT_BYTES]);
     format!(
         "{DECLARED}---
 apiVersion: postroad.dev/v1alpha1
@@ -46,9 +46,12 @@ pub async fn world_on(runtime: Handle, auth: AuthUse, more: &str) -> World {
 /// A client under TLS that has said EHLO.
 pub async fn client(world: &World) -> Secured {
     let mut plain = world.client().await;
-    assert_eq!(plain.ask("STARTTLS").await, "220 2.0.0 ready to start TLS");
+    assert_eq!(
+        plain.command("STARTTLS").await,
+        "220 2.0.0 ready to start TLS"
+    );
     let mut client = secure(plain.0.into_inner(), "mx.test").await;
-    assert!(client.ask("EHLO [127.0.0.1]").await.starts_with("250"));
+    assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
     client
 }
 
@@ -68,11 +71,11 @@ pub async fn log_in(
     if let Some(initial) = initial {
         command += &format!(" {}", line::encode(&initial).expose());
     }
-    let mut reply = client.ask(&command).await;
+    let mut reply = client.command(&command).await;
     while let Some(challenge) = reply.strip_prefix("334") {
         let challenge = line::decode(challenge.trim()).unwrap();
         let response = exchange.challenge(&challenge).unwrap();
-        reply = client.ask(line::encode(&response).expose()).await;
+        reply = client.command(line::encode(&response).expose()).await;
     }
     if reply.starts_with("235 ") {
         exchange.finish().unwrap();
@@ -81,7 +84,7 @@ pub async fn log_in(
 }
 
 #[tokio::test]
-async fn by_each_mechanism_mail_is_the_accounts() {
+async fn mail_is_attributed_to_account_for_each_mechanism() {
     let world = world(AuthUse::Optional, "").await;
     for with in [Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login] {
         let mut client = client(&world).await;
@@ -101,7 +104,7 @@ async fn by_each_mechanism_mail_is_the_accounts() {
 }
 
 #[tokio::test]
-async fn a_login_that_is_wrong_is_explained_to_the_log_only() {
+async fn login_failure_reason_is_only_logged() {
     let log = Arc::new(tempfile::tempfile().unwrap());
     let lines = tracing_subscriber::fmt().with_ansi(false);
     let _guard = tracing::subscriber::set_default(lines.with_writer(log.clone()).finish());
@@ -140,7 +143,7 @@ async fn a_login_that_is_wrong_is_explained_to_the_log_only() {
 }
 
 #[tokio::test]
-async fn a_suspended_account_is_told_so_by_its_password() {
+async fn suspension_is_revealed_only_with_correct_password() {
     let world = world(AuthUse::Optional, ", state: Suspended").await;
     let mut client = client(&world).await;
     let reply = log_in(&mut client, Mechanism::ScramSha256, "ann", "right").await;
@@ -155,7 +158,7 @@ async fn foreign_senders_are_refused_in_the_envelope_and_in_from() {
     let mut client = client(&world).await;
     log_in(&mut client, Mechanism::Plain, "ann", "right").await;
     let why = "account ann of default may not send as boss@bank.example, but as client.example";
-    let reply = client.ask("MAIL FROM:<boss@bank.example>").await;
+    let reply = client.command("MAIL FROM:<boss@bank.example>").await;
     assert_eq!(reply, format!("553 5.7.1 {why}"));
     for sender in ["ann@client.example", ""] {
         let content = b"From: boss@bank.example\r\n\r\nx\r\n";
@@ -180,10 +183,10 @@ async fn networks_relay_without_a_login_unless_it_is_required() {
 
     let required = world(AuthUse::Required, "").await;
     let mut client = client(&required).await;
-    let reply = client.ask("MAIL FROM:<a@client.example>").await;
+    let reply = client.command("MAIL FROM:<a@client.example>").await;
     assert_eq!(reply, "530 5.7.0 authentication required");
     let mut plain = required.client().await;
-    let reply = plain.ask("AUTH PLAIN").await;
+    let reply = plain.command("AUTH PLAIN").await;
     assert!(reply.starts_with("538 5.7.11 "), "{reply}");
 }
 
@@ -194,7 +197,7 @@ async fn the_self_signed_certificate_is_for_logins_only() {
         world
             .client()
             .await
-            .ask("STARTTLS")
+            .command("STARTTLS")
             .await
             .starts_with("220 ")
     );
@@ -203,7 +206,7 @@ async fn the_self_signed_certificate_is_for_logins_only() {
         world
             .client()
             .await
-            .ask("STARTTLS")
+            .command("STARTTLS")
             .await
             .starts_with("502 ")
     );
@@ -233,12 +236,14 @@ spec:
     device.send(b"EHLO scanner\n").await;
     assert!(device.reply().await.starts_with("250 "));
     let login = line::encode(b"\0ann\0right");
-    let reply = device.ask(&format!("AUTH PLAIN {}", login.expose())).await;
+    let reply = device
+        .command(&format!("AUTH PLAIN {}", login.expose()))
+        .await;
     assert!(reply.starts_with("235 "), "{reply}");
 }
 
 #[tokio::test]
-async fn beyond_its_limit_an_account_comes_again_later() {
+async fn account_over_hourly_limit_is_deferred() {
     let world = world(AuthUse::Optional, ", limits: {messagesPerHour: 2}").await;
     let mut client = client(&world).await;
     log_in(&mut client, Mechanism::Plain, "ann", "right").await;
@@ -249,7 +254,7 @@ async fn beyond_its_limit_an_account_comes_again_later() {
         let reply = client.mail(&sender, &["b@else.example"], content).await;
         assert!(reply.starts_with(code), "{reply}");
     }
-    let reply = client.ask("MAIL FROM:<ann@client.example>").await;
+    let reply = client.command("MAIL FROM:<ann@client.example>").await;
     assert_eq!(
         reply,
         "451 4.7.1 the limit of 2 messages an hour is reached for account ann of default; try again later"
@@ -262,15 +267,15 @@ async fn a_session_does_not_outlive_its_password() {
     let mut client = client(&world).await;
     log_in(&mut client, Mechanism::Plain, "ann", "right").await;
     world.catalog.send_replace(catalog(DECLARED));
-    let reply = client.ask("MAIL FROM:<ann@client.example>").await;
+    let reply = client.command("MAIL FROM:<ann@client.example>").await;
     assert!(reply.starts_with("421 4.7.0 "), "{reply}");
-    assert_eq!(client.rest().await, "");
+    assert_eq!(client.read_to_end().await, "");
 }
 
 #[tokio::test]
 async fn dropping_the_previous_password_ends_only_the_sessions_that_used_it() {
     let world = world(AuthUse::Optional, "").await;
-    let previous = Verifier::of_password("previous", [1; sasl::SALT_OCTETS]);
+    let previous = Verifier::from_password("previous", [1; sasl::SALT_BYTES]);
     let both = with_account("").replace("']}", &format!("', '{previous}']}}"));
     for mechanism in [Mechanism::Plain, Mechanism::ScramSha256] {
         for (password, code) in [("right", "250 "), ("previous", "421 ")] {
@@ -279,14 +284,14 @@ async fn dropping_the_previous_password_ends_only_the_sessions_that_used_it() {
             let reply = log_in(&mut client, mechanism, "ann", password).await;
             assert!(reply.starts_with("235 "), "{reply}");
             world.catalog.send_replace(catalog(&with_account("")));
-            let reply = client.ask("MAIL FROM:<ann@client.example>").await;
+            let reply = client.command("MAIL FROM:<ann@client.example>").await;
             assert!(reply.starts_with(code), "{mechanism} {password}: {reply}");
         }
     }
 }
 
 #[tokio::test]
-async fn an_impatient_client_with_a_wrong_login_leaves_room_for_others_at_its_address() {
+async fn abandoned_failed_logins_do_not_exhaust_source_limit() {
     let world = world(AuthUse::Optional, "").await;
     // More connections than one source may have; each is dropped before its delayed answer.
     for _ in 0..70 {
@@ -320,9 +325,9 @@ async fn a_declared_listener_opens_and_closes_while_the_node_runs() {
     becomes(true).await;
     let mut client = Client::connect(([127, 0, 0, 1], port).into()).await;
     assert!(client.reply().await.starts_with("220 "));
-    assert!(client.ask("EHLO app.test").await.starts_with("250"));
+    assert!(client.command("EHLO app.test").await.starts_with("250"));
     world.catalog.send_replace(catalog(DECLARED));
     becomes(false).await;
-    let reply = client.ask("MAIL FROM:<ann@client.example>").await;
+    let reply = client.command("MAIL FROM:<ann@client.example>").await;
     assert!(reply.starts_with("530 "), "{reply}");
 }

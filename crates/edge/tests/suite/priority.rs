@@ -41,10 +41,10 @@ async fn queued<S: AsyncRead + AsyncWrite + Unpin>(
         (format!("RCPT TO:<{to}>"), "250 "),
         ("DATA".to_owned(), "354 "),
     ] {
-        let reply = client.ask(&command).await;
+        let reply = client.command(&command).await;
         assert!(reply.starts_with(code), "{command}: {reply}");
     }
-    let reply = client.ask("From: a@client.example\r\n\r\nx\r\n.").await;
+    let reply = client.command("From: a@client.example\r\n\r\nx\r\n.").await;
     let id = reply.strip_prefix(expected).expect(&reply);
     let (facts, _) = world.store.messages().pop().unwrap();
     assert_eq!(proto::ulid(&facts.message).unwrap().to_string(), id);
@@ -77,21 +77,21 @@ async fn the_priority_of_a_client_that_logged_in_reaches_the_queue() {
 }
 
 #[tokio::test]
-async fn a_stranger_gets_no_more_than_0_and_is_told() {
+async fn untrusted_client_priority_is_capped_at_zero() {
     let world = World::new().await;
     let elsewhere = DECLARED.replace("127.0.0.0/8", "10.0.0.0/8");
     world.catalog.send_replace(catalog(&elsewhere));
     let mut client = world.client().await;
     assert!(!is_offered(&mut client).await);
-    for (asked, reply, priority) in [(9, LOWERED, 0), (0, QUEUED, 0), (-2, QUEUED, -2)] {
-        let path = format!("<a@client.example> MT-PRIORITY={asked}");
+    for (requested, reply, priority) in [(9, LOWERED, 0), (0, QUEUED, 0), (-2, QUEUED, -2)] {
+        let path = format!("<a@client.example> MT-PRIORITY={requested}");
         let got = queued(&world, &mut client, &path, "b@inbound.example", reply).await;
         assert_eq!(got, priority, "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_submitter_does_not_go_before_the_mail_of_another_tenant() {
+async fn priority_is_lowered_for_mail_to_another_tenant() {
     let world = World::new().await;
     let mut client = world.client().await;
     let path = "<a@client.example> MT-PRIORITY=9";
@@ -100,7 +100,7 @@ async fn a_submitter_does_not_go_before_the_mail_of_another_tenant() {
 }
 
 #[tokio::test]
-async fn switched_off_it_is_neither_offered_nor_taken() {
+async fn disabled_mt_priority_is_not_advertised_or_accepted() {
     let disable = |config: &mut Config| {
         config.settings.disabled_extensions = vec![SmtpExtension::MtPriority];
     };
@@ -108,6 +108,6 @@ async fn switched_off_it_is_neither_offered_nor_taken() {
     let mut client = world.client().await;
     assert!(!is_offered(&mut client).await);
     let command = "MAIL FROM:<a@client.example> MT-PRIORITY=1";
-    let reply = client.ask(command).await;
+    let reply = client.command(command).await;
     assert!(reply.starts_with("555 5.5.4 "), "{reply}");
 }

@@ -16,11 +16,11 @@ const CONTENT: &[u8] = b"a: b\r\n\r\n";
 const FROM: &str = "a@client.example";
 
 /// The tests' own address is that of a proxy. Others of its network, which may send, are clients'.
-fn trusting(config: &mut Config) {
+fn trust_local_proxy(config: &mut Config) {
     config.proxies = Some("127.0.0.1/32".parse().unwrap());
 }
 
-async fn behind(header: &[u8], world: &World) -> Client {
+async fn connect_with_header(header: &[u8], world: &World) -> Client {
     let mut client = Client::connect(world.address).await;
     client.send(header).await;
     client
@@ -28,12 +28,12 @@ async fn behind(header: &[u8], world: &World) -> Client {
 
 /// What the first RCPT to a domain of others gets after these octets.
 async fn recipient(header: &[u8], world: &World) -> String {
-    let mut client = behind(header, world).await;
+    let mut client = connect_with_header(header, world).await;
     let greeting = client.reply().await;
     assert!(greeting.starts_with("220 "), "{greeting}");
-    client.ask("EHLO client.example").await;
-    client.ask(&format!("MAIL FROM:<{FROM}>")).await;
-    client.ask("RCPT TO:<b@else.example>").await
+    client.command("EHLO client.example").await;
+    client.command(&format!("MAIL FROM:<{FROM}>")).await;
+    client.command("RCPT TO:<b@else.example>").await
 }
 
 fn v1(client: &str) -> Vec<u8> {
@@ -58,8 +58,8 @@ fn v2(client: Option<[u8; 4]>) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_client_behind_a_proxy_in_a_permitted_network_may_relay_only_if_its_own_address_may() {
-    let world = World::with(trusting, LONG).await;
+async fn relay_permission_uses_client_address_not_proxy_address() {
+    let world = World::with(trust_local_proxy, LONG).await;
     for (header, code) in [
         (v1("127.9.9.9"), "250 "),
         (v2(Some([127, 9, 9, 9])), "250 "),
@@ -74,9 +74,9 @@ async fn a_client_behind_a_proxy_in_a_permitted_network_may_relay_only_if_its_ow
         assert!(reply.starts_with(code), "{header:?}: {reply}");
     }
     // Where the message came from is the client, not the proxy.
-    let mut client = behind(&v1("127.9.9.9"), &world).await;
+    let mut client = connect_with_header(&v1("127.9.9.9"), &world).await;
     client.reply().await;
-    client.ask("EHLO client.example").await;
+    client.command("EHLO client.example").await;
     let reply = client.mail(FROM, &["b@else.example"], CONTENT).await;
     assert!(reply.starts_with("250 "), "{reply}");
     let (facts, body) = world.store.messages().remove(0);
@@ -86,7 +86,7 @@ async fn a_client_behind_a_proxy_in_a_permitted_network_may_relay_only_if_its_ow
 }
 
 #[tokio::test]
-async fn where_addresses_come_from_decides_whether_a_network_permits() {
+async fn address_source_controls_network_permissions() {
     use ClientAddress::{Connection, ProxyProtocol, Unknown};
     let named = "EdgePool.spec.clientAddress";
     for (source, reply, names_field) in [
@@ -97,26 +97,30 @@ async fn where_addresses_come_from_decides_whether_a_network_permits() {
         (AddressSource::MissingDefer, "451 4.7.1", true),
     ] {
         let world = World::with(|config| config.client_address = Some(source), LONG).await;
-        let said = recipient(b"", &world).await;
-        assert!(said.starts_with(reply), "{source:?}: {said}");
-        assert_eq!(said.contains(named), names_field, "{source:?}: {said}");
+        let response = recipient(b"", &world).await;
+        assert!(response.starts_with(reply), "{source:?}: {response}");
+        assert_eq!(
+            response.contains(named),
+            names_field,
+            "{source:?}: {response}"
+        );
         // Mail to a domain that takes it from anybody passes, and others are refused as ever.
         let mut client = world.client().await;
         let inbound = ["b@inbound.example"];
-        let said = client.mail("", &inbound, CONTENT).await;
-        assert!(said.starts_with("250 "), "{source:?}: {said}");
-        client.ask("MAIL FROM:<a@stranger.example>").await;
-        let said = client.ask("RCPT TO:<b@else.example>").await;
+        let response = client.mail("", &inbound, CONTENT).await;
+        assert!(response.starts_with("250 "), "{source:?}: {response}");
+        client.command("MAIL FROM:<a@stranger.example>").await;
+        let response = client.command("RCPT TO:<b@else.example>").await;
         assert!(
-            said.starts_with("550 5.7.1") && !said.contains(named),
-            "{said}"
+            response.starts_with("550 5.7.1") && !response.contains(named),
+            "{response}"
         );
     }
 }
 
 #[tokio::test]
-async fn a_header_in_pieces_and_mail_right_behind_it_lose_nothing() {
-    let world = World::with(trusting, LONG).await;
+async fn fragmented_header_and_pipelined_commands_are_handled() {
+    let world = World::with(trust_local_proxy, LONG).await;
     let mut client = Client::connect(world.address).await;
     for piece in v2(Some([127, 9, 9, 9])).chunks(5) {
         client.send(piece).await;
@@ -124,39 +128,45 @@ async fn a_header_in_pieces_and_mail_right_behind_it_lose_nothing() {
     }
     assert!(client.reply().await.starts_with("220 "));
     let all = [&v1("127.9.9.9")[..], b"EHLO client.example\r\nNOOP\r\n"].concat();
-    let mut eager = behind(&all, &world).await;
+    let mut eager = connect_with_header(&all, &world).await;
     assert!(eager.reply().await.starts_with("220 "));
     assert!(eager.reply().await.starts_with("250"));
     assert_eq!(eager.reply().await, "250 2.0.0 ok");
 }
 
 #[tokio::test]
-async fn a_trusted_proxy_without_a_header_is_told_so_at_once_or_after_a_moment() {
-    for (first, patience) in [
+async fn trusted_proxy_without_header_gets_421() {
+    for (first, header_timeout) in [
         (&b""[..], Duration::from_millis(300)),
         // Longer than the test waits for the end of a connection.
         (b"EHLO client.example\r\n", LONG),
         (b"PROXY TCP4 nonsense\r\n", LONG),
     ] {
         let adjust = |config: &mut Config| {
-            trusting(config);
-            config.proxy_header = patience;
+            trust_local_proxy(config);
+            config.proxy_header_timeout = header_timeout;
         };
         let world = World::with(adjust, LONG).await;
-        let said = behind(first, &world).await.rest().await;
-        assert!(said.starts_with("421 4.3.5 "), "{first:?}: {said:?}");
-        assert!(said.contains("PROXY protocol header"), "{said}");
+        let response = connect_with_header(first, &world).await.read_to_end().await;
+        assert!(
+            response.starts_with("421 4.3.5 "),
+            "{first:?}: {response:?}"
+        );
+        assert!(response.contains("PROXY protocol header"), "{response}");
     }
 }
 
 #[tokio::test]
-async fn a_header_from_anybody_else_is_not_believed() {
+async fn header_from_untrusted_peer_closes_connection() {
     let world = World::new().await;
     for header in [v1("127.9.9.9"), v2(Some([127, 9, 9, 9]))] {
-        let said = behind(&header, &world).await.rest().await;
+        let response = connect_with_header(&header, &world)
+            .await
+            .read_to_end()
+            .await;
         assert!(
-            said.starts_with("220 ") && said.lines().count() == 1,
-            "{said}"
+            response.starts_with("220 ") && response.lines().count() == 1,
+            "{response}"
         );
     }
 }
@@ -167,7 +177,7 @@ async fn the_header_comes_before_tls() {
     write(dir.path(), "mx.test");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let adjust = |config: &mut Config| {
-        trusting(config);
+        trust_local_proxy(config);
         config.certificates = Some(certificates);
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
     };
@@ -180,28 +190,28 @@ async fn the_header_comes_before_tls() {
             .unwrap();
         let mut secured = secure(socket, "mx.test").await;
         assert!(secured.reply().await.starts_with("220 "));
-        secured.ask("EHLO client.example").await;
-        secured.ask(&format!("MAIL FROM:<{FROM}>")).await;
-        let reply = secured.ask("RCPT TO:<b@else.example>").await;
+        secured.command("EHLO client.example").await;
+        secured.command(&format!("MAIL FROM:<{FROM}>")).await;
+        let reply = secured.command("RCPT TO:<b@else.example>").await;
         assert!(reply.starts_with(code), "{client}: {reply}");
     }
 }
 
 #[tokio::test]
-async fn bounds_for_each_source_are_for_clients_and_not_for_what_stands_before_them() {
+async fn per_source_limit_applies_to_clients_not_proxies() {
     let one = |config: &mut Config| config.settings.connections_per_source = 1;
     let proxied = |config: &mut Config| {
         one(config);
-        trusting(config);
+        trust_local_proxy(config);
     };
     let world = World::with(proxied, LONG).await;
     let mut open = Vec::new();
     for header in [v1("198.51.100.1"), v1("198.51.100.2"), v2(None), v2(None)] {
-        let mut client = behind(&header, &world).await;
+        let mut client = connect_with_header(&header, &world).await;
         assert!(client.reply().await.starts_with("220 "));
         open.push(client);
     }
-    let mut second = behind(&v1("198.51.100.2"), &world).await;
+    let mut second = connect_with_header(&v1("198.51.100.2"), &world).await;
     assert!(second.reply().await.starts_with("421 4.7.0"));
 
     // What may be a balancer's address is nobody's.

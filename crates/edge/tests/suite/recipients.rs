@@ -22,13 +22,13 @@ spec: {hostname: mx.test, postmaster: ops@shop.example}
 ";
 
 #[tokio::test]
-async fn who_is_not_listed_is_refused_at_rcpt() {
+async fn unlisted_recipient_is_rejected_at_rcpt() {
     let world = World::new().await;
     world.catalog.send_replace(catalog(LISTED));
     let mut client = world.client().await;
     assert!(
         client
-            .ask("MAIL FROM:<forged@else.example>")
+            .command("MAIL FROM:<forged@else.example>")
             .await
             .starts_with("250 ")
     );
@@ -46,10 +46,10 @@ async fn who_is_not_listed_is_refused_at_rcpt() {
             "550 5.1.1 <ops@shop.example>: no such recipient",
         ),
     ] {
-        let said = client.ask(&format!("RCPT TO:<{recipient}>")).await;
-        assert_eq!(said, reply, "{recipient}");
+        let response = client.command(&format!("RCPT TO:<{recipient}>")).await;
+        assert_eq!(response, reply, "{recipient}");
     }
-    assert!(client.ask("DATA").await.starts_with("354 "));
+    assert!(client.command("DATA").await.starts_with("354 "));
     client.send(b"Subject: x\r\n\r\ntext\r\n.\r\n").await;
     assert!(client.reply().await.starts_with("250 "));
     let (facts, _) = world.store.messages().remove(0);
@@ -62,18 +62,18 @@ async fn who_is_not_listed_is_refused_at_rcpt() {
 async fn mail_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let heard = Arc::new(Mutex::new(Vec::new()));
-    let hears = heard.clone();
+    let commands = Arc::new(Mutex::new(Vec::new()));
+    let hears = commands.clone();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             hears.lock().unwrap().push("connected".to_owned());
             tokio::spawn(converse(socket, hears.clone()));
         }
     });
-    (address, heard)
+    (address, commands)
 }
 
-async fn converse(socket: TcpStream, heard: Arc<Mutex<Vec<String>>>) {
+async fn converse(socket: TcpStream, commands: Arc<Mutex<Vec<String>>>) {
     let mut socket = BufReader::new(socket);
     socket.write_all(b"220 target.test\r\n").await.unwrap();
     let mut line = String::new();
@@ -88,7 +88,7 @@ async fn converse(socket: TcpStream, heard: Arc<Mutex<Vec<String>>>) {
             "QUIT" => "221 bye",
             _ => "550 5.1.1 nobody is called so",
         };
-        heard.lock().unwrap().push(command);
+        commands.lock().unwrap().push(command);
         socket
             .write_all(format!("{reply}\r\n").as_bytes())
             .await
@@ -97,12 +97,20 @@ async fn converse(socket: TcpStream, heard: Arc<Mutex<Vec<String>>>) {
 }
 
 /// A world whose domain asks this server.
-async fn asking(target: SocketAddr, ask: Duration) -> World {
-    asking_by("SMTP", target, ask).await
+async fn call_forward_world(target: SocketAddr, ask: Duration) -> World {
+    call_forward_world_with_protocol("SMTP", target, ask).await
 }
 
-async fn asking_by(protocol: &str, target: SocketAddr, ask: Duration) -> World {
-    let world = World::with(|config| config.ask = ask, Duration::from_secs(120)).await;
+async fn call_forward_world_with_protocol(
+    protocol: &str,
+    target: SocketAddr,
+    ask: Duration,
+) -> World {
+    let world = World::with(
+        |config| config.call_forward_timeout = ask,
+        Duration::from_secs(120),
+    )
+    .await;
     let declared = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\nspec: {{domain: shop.example, inbound: \
          {{targets: [{{host: {}, port: {}, protocol: {protocol}}}], recipients: {{mode: CallForward}}}}}}\n",
@@ -117,28 +125,30 @@ async fn rcpt(world: &World, local: &str) -> String {
     let mut client = world.client().await;
     assert!(
         client
-            .ask("MAIL FROM:<forged@else.example>")
+            .command("MAIL FROM:<forged@else.example>")
             .await
             .starts_with("250 ")
     );
-    client.ask(&format!("RCPT TO:<{local}@shop.example>")).await
+    client
+        .command(&format!("RCPT TO:<{local}@shop.example>"))
+        .await
 }
 
 const TAKEN: &str = "250 2.1.5 recipient ok";
 
 #[tokio::test]
-async fn a_target_that_speaks_lmtp_is_greeted_so() {
-    let (target, heard) = mail_server().await;
-    let world = asking_by("LMTP", target, Duration::from_secs(30)).await;
+async fn lmtp_target_is_greeted_with_lhlo() {
+    let (target, commands) = mail_server().await;
+    let world = call_forward_world_with_protocol("LMTP", target, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     assert_eq!(rcpt(&world, "eve").await, refused);
-    assert_eq!(heard.lock().unwrap()[1], "LHLO mx.test");
+    assert_eq!(commands.lock().unwrap()[1], "LHLO mx.test");
 }
 
 #[tokio::test]
-async fn the_target_says_who_exists_and_is_asked_once() {
-    let (target, heard) = mail_server().await;
-    let world = asking(target, Duration::from_secs(30)).await;
+async fn call_forward_results_are_applied_and_cached() {
+    let (target, commands) = mail_server().await;
+    let world = call_forward_world(target, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     for (local, reply) in [
         ("ann", TAKEN),
@@ -156,38 +166,38 @@ async fn the_target_says_who_exists_and_is_asked_once() {
     for reply in futures::future::join_all(same).await {
         assert!(reply.starts_with("550 5.1.1 <bob@"), "{reply}");
     }
-    let heard = heard.lock().unwrap().clone();
-    let asked: Vec<_> = heard
+    let commands = commands.lock().unwrap().clone();
+    let rcpt_commands: Vec<_> = commands
         .iter()
         .filter(|line| line.starts_with("RCPT"))
         .collect();
     let names = ["ann", "eve", "busy", "list", "bob"];
     assert_eq!(
-        asked,
+        rcpt_commands,
         names
             .map(|name| format!("RCPT TO:<{name}@shop.example>"))
             .each_ref()
     );
-    assert!(!heard.contains(&"DATA".to_owned()), "{heard:?}");
+    assert!(!commands.contains(&"DATA".to_owned()), "{commands:?}");
     // The next question may come before the connection is ready for it.
-    let connections = heard.iter().filter(|line| *line == "connected").count();
-    assert!(connections < names.len(), "{heard:?}");
+    let connections = commands.iter().filter(|line| *line == "connected").count();
+    assert!(connections < names.len(), "{commands:?}");
 }
 
 #[tokio::test]
-async fn a_target_that_is_away_or_slow_costs_no_mail_and_little_time() {
+async fn unreachable_or_slow_target_accepts_recipients() {
     let away = SocketAddr::from(([127, 0, 0, 1], free_port::free_port().unwrap()));
-    let world = asking(away, Duration::from_secs(30)).await;
+    let world = call_forward_world(away, Duration::from_secs(30)).await;
     assert_eq!(rcpt(&world, "eve").await, TAKEN);
 
-    let (target, heard) = mail_server().await;
-    let world = asking(target, Duration::from_millis(300)).await;
+    let (target, commands) = mail_server().await;
+    let world = call_forward_world(target, Duration::from_millis(300)).await;
     assert_eq!(rcpt(&world, "slow").await, TAKEN);
     // Others do not wait for it too.
     assert_eq!(rcpt(&world, "eve").await, TAKEN);
-    let heard = heard.lock().unwrap().clone();
+    let commands = commands.lock().unwrap().clone();
     assert!(
-        !heard.contains(&"RCPT TO:<eve@shop.example>".to_owned()),
-        "{heard:?}"
+        !commands.contains(&"RCPT TO:<eve@shop.example>".to_owned()),
+        "{commands:?}"
     );
 }

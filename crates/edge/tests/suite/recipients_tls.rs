@@ -34,13 +34,13 @@ async fn a_target_is_asked_only_if_tls_ca_trusts_its_certificate() {
     for (tls_ca, code) in [(Some(dir.path().join("tls.crt")), "550 "), (None, "250 ")] {
         let adjust = |config: &mut edge::Config| {
             config.tls_ca = tls_ca;
-            config.ask = Duration::from_secs(30);
+            config.call_forward_timeout = Duration::from_secs(30);
         };
         let world = World::with(adjust, CHUNK_AFTER).await;
         world.catalog.send_replace(catalog(&declared));
         let mut client = world.client().await;
-        client.ask("MAIL FROM:<a@else.example>").await;
-        let reply = client.ask("RCPT TO:<eve@shop.example>").await;
+        client.command("MAIL FROM:<a@else.example>").await;
+        let reply = client.command("RCPT TO:<eve@shop.example>").await;
         assert!(reply.starts_with(code), "{reply}");
     }
 }

@@ -7,7 +7,7 @@ use dns::Resolver;
 
 use crate::logins::with_account;
 use crate::spf_cases::{Case, scenarios};
-use crate::world::border::{Border, CONTENT, VERSIONS};
+use crate::world::border::{CONTENT, InboundFixture, VERSIONS};
 use crate::world::{Client, catalog};
 
 /// Prints the first SPF result of each field that it is given, as the package `authres` reads it.
@@ -20,7 +20,7 @@ for field in sys.stdin.read().split('\\0'):
 ";
 
 /// Two cases have no host name in HELO, which only a port with logins lets pass. The client does not log in, so its mail is verified.
-async fn at_a_submission_port(border: &Border, case: &Case) -> Client {
+async fn at_a_submission_port(border: &InboundFixture, case: &Case) -> Client {
     let port = border.world.address.port();
     let pool = format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
@@ -34,20 +34,22 @@ async fn at_a_submission_port(border: &Border, case: &Case) -> Client {
 }
 
 /// Our field; `None`: the case's sender is no address that MAIL can have.
-async fn field(border: &Border, case: &Case) -> Option<String> {
+async fn field(border: &InboundFixture, case: &Case) -> Option<String> {
     let mut client = border.connect(&case.client.to_string()).await;
     let hello = format!("EHLO {}", case.helo);
-    if !client.ask(&hello).await.starts_with("250 ") {
+    if !client.command(&hello).await.starts_with("250 ") {
         client = at_a_submission_port(border, case).await;
-        assert!(client.ask(&hello).await.starts_with("250 "));
+        assert!(client.command(&hello).await.starts_with("250 "));
     }
-    let reply = client.ask(&format!("MAIL FROM:<{}>", case.mail_from)).await;
+    let reply = client
+        .command(&format!("MAIL FROM:<{}>", case.mail_from))
+        .await;
     if !reply.starts_with("250 ") {
         return None;
     }
-    client.ask("RCPT TO:<a@inbound.example>").await;
-    client.ask("DATA").await;
-    let stored = border.stored(&client.ask(&format!("{CONTENT}.")).await);
+    client.command("RCPT TO:<a@inbound.example>").await;
+    client.command("DATA").await;
+    let stored = border.stored(&client.command(&format!("{CONTENT}.")).await);
     Some(stored.text.split_once("\r\nReceived: ").unwrap().0.into())
 }
 
@@ -77,14 +79,14 @@ fn read_by_authres(fields: &[String]) -> Option<Vec<String>> {
 }
 
 #[tokio::test]
-async fn every_case_that_smtp_can_say_has_its_result_in_our_field() {
+async fn public_spf_suite_results_appear_in_header() {
     if let Some(suite) = public_suites::read("rfc7208-tests.yml") {
         check_suite(&suite, 199, 4).await;
     }
 }
 
 #[tokio::test]
-async fn our_own_cases_have_their_results_in_our_field() {
+async fn local_spf_case_results_appear_in_header() {
     let suite = include_str!("../../../verify/tests/suite/spf-cases.yaml");
     check_suite(suite, 12, 0).await;
 }
@@ -95,7 +97,7 @@ async fn check_suite(suite: &str, valid: usize, invalid: usize) {
     for scenario in scenarios(suite) {
         let adjust =
             |config: &mut edge::Config| config.resolver = Resolver::scripted(scenario.zone);
-        let border = Border::with(VERSIONS[0], "", adjust).await;
+        let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
         for case in scenario.cases {
             let Some(field) = field(&border, &case).await else {
                 refused.push(case.name);

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::world::{Client, DECLARED, Store, catalog};
 
 #[tokio::test]
-async fn the_first_client_is_served_by_the_format_in_force() {
+async fn first_client_waits_for_queue_format_version() {
     let dir = tempfile::tempdir().unwrap();
     let ca = dir.path().join("ca");
     pki::init("test", &ca).unwrap();
@@ -27,9 +27,9 @@ async fn the_first_client_is_served_by_the_format_in_force() {
         tls: node(Role::Edge, "edge"),
         name: "e1".into(),
     };
-    let queue = QueueClient::giving_up_after(queue, Duration::from_secs(120));
+    let queue = QueueClient::with_append_deadline(queue, Duration::from_secs(120));
     let listen = vec!["127.0.0.1:0".parse().unwrap()];
-    let mut config = edge::Config::new("e1", resource::ProcessName::of("mx.test"), listen);
+    let mut config = edge::Config::new("e1", resource::ProcessName::explicit("mx.test"), listen);
     config.resolver = dns::Resolver::scripted(dns::Scripted::new());
     let (_declare, declared) = watch::channel(catalog(DECLARED));
     let edge = edge::start(config, queue, declared, CancellationToken::new()).unwrap();
@@ -38,19 +38,19 @@ async fn the_first_client_is_served_by_the_format_in_force() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     let topology = |address: &str| v1::Topology {
         state_machine: proto::client::STATE_MACHINE,
-        ..fake_queue::alone(address, 4)
+        ..fake_queue::single_node_topology(address, 4)
     };
     let store = Arc::new(Store::default());
     let _queue = FakeQueue::start_on(listener, address, queue_tls, topology, store);
 
     assert!(client.reply().await.starts_with("220 "));
-    assert!(client.ask("EHLO [127.0.0.1]").await.starts_with("250"));
+    assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
     for command in [
         "MAIL FROM:<a@client.example> RET=HDRS",
         "RCPT TO:<b@inbound.example>",
         "RCPT TO:<c@elsewhere.example>",
     ] {
-        let reply = client.ask(command).await;
+        let reply = client.command(command).await;
         assert!(reply.starts_with("250"), "{command}: {reply}");
     }
 }

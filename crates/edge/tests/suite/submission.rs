@@ -3,7 +3,7 @@
 use crate::world::{Client, World};
 
 #[tokio::test]
-async fn a_device_that_knows_little_of_smtp_gets_its_mail_through() {
+async fn nonconforming_device_mail_is_accepted_and_repaired() {
     let world = World::new().await;
     let mut client = Client::connect(world.address).await;
     assert!(client.reply().await.starts_with("220 "));
@@ -11,17 +11,17 @@ async fn a_device_that_knows_little_of_smtp_gets_its_mail_through() {
     assert!(client.reply().await.starts_with("250 "));
     assert!(
         client
-            .ask("MAIL FROM: a@client.example")
+            .command("MAIL FROM: a@client.example")
             .await
             .starts_with("250 ")
     );
     assert!(
         client
-            .ask("RCPT TO: b@else.example")
+            .command("RCPT TO: b@else.example")
             .await
             .starts_with("250 ")
     );
-    assert!(client.ask("DATA").await.starts_with("354 "));
+    assert!(client.command("DATA").await.starts_with("354 "));
     client
         .send(b"Subject: disk 3\nBcc: boss@else.example\n\nfailed\r")
         .await;
@@ -48,7 +48,7 @@ async fn a_device_that_knows_little_of_smtp_gets_its_mail_through() {
 
 /// Its client would wait for an answer for minutes.
 #[tokio::test]
-async fn who_ends_a_message_with_a_line_feed_is_told_at_once() {
+async fn bare_lf_terminator_is_rejected_immediately() {
     let world = World::new().await;
     let mut client = world.client().await;
     client.begin("a@client.example", &["b@else.example"]).await;

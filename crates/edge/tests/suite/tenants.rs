@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::world::border::{Border, CONTENT, STRANGER, SUBMITTER, VERSIONS, declared};
+use crate::world::border::{CONTENT, InboundFixture, STRANGER, SUBMITTER, VERSIONS, declared};
 use crate::world::catalog;
 
 /// Declares further RelayDomains, each as its namespace and its spec.
-fn declare(border: &Border, domains: &[(&str, &str)]) {
+fn declare(border: &InboundFixture, domains: &[(&str, &str)]) {
     let mut text = declared("");
     for (n, (namespace, spec)) in domains.iter().enumerate() {
         text += &format!(
@@ -20,7 +20,7 @@ fn declare(border: &Border, domains: &[(&str, &str)]) {
 #[tokio::test]
 async fn only_the_tenants_own_clients_may_route_through_its_domain() {
     const OWN: &str = "10.1.1.1";
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     let own = "domain: own.example, outbound: {networks: [10.0.0.0/8]}";
     declare(&border, &[("other", own)]);
     for (address, sender, routed_reply) in [
@@ -31,22 +31,24 @@ async fn only_the_tenants_own_clients_may_route_through_its_domain() {
         (OWN, "a@own.example", "250 "),
     ] {
         let mut client = border.client(address).await;
-        client.ask(&format!("MAIL FROM:<{sender}>")).await;
+        client.command(&format!("MAIL FROM:<{sender}>")).await;
         for local in ["b%x.example", "x.example!b", "\"b@x.example\"", "\"b\\%x\""] {
-            let reply = client.ask(&format!("RCPT TO:<{local}@off.example>")).await;
+            let reply = client
+                .command(&format!("RCPT TO:<{local}@off.example>"))
+                .await;
             assert!(
                 reply.starts_with(routed_reply),
                 "{address} {local}: {reply}"
             );
         }
-        let plain = client.ask("RCPT TO:<b+news=x@off.example>").await;
+        let plain = client.command("RCPT TO:<b+news=x@off.example>").await;
         assert!(plain.starts_with("250 "), "{plain}");
     }
 }
 
 #[tokio::test]
 async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     let to = ["b@else.example", "b@enforce.example"];
     let forged = border.send(SUBMITTER, &to, CONTENT).await;
     assert!(
@@ -54,9 +56,9 @@ async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
         "{forged}"
     );
     let reported = border
-        .taken(SUBMITTER, &["b@inbound.example"], CONTENT)
+        .send_accepted(SUBMITTER, &["b@inbound.example"], CONTENT)
         .await;
-    reported.says(&["dmarc=fail"]);
+    reported.assert_results_contain(&["dmarc=fail"]);
     assert_eq!(
         reported.facts.items[0].recipients[0].dsn, None,
         "its sender is proven"
@@ -64,13 +66,15 @@ async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
 
     let inbound = "domain: own.example, inbound: {verification: Enforce}";
     declare(&border, &[("default", inbound)]);
-    let within = border.taken(SUBMITTER, &["b@own.example"], CONTENT).await;
+    let within = border
+        .send_accepted(SUBMITTER, &["b@own.example"], CONTENT)
+        .await;
     assert!(within.text.starts_with("Received: "), "{}", within.text);
 
     // The same domain is this client's own now, although its address fails SPF.
     let bank = "domain: bank.example, outbound: {networks: [127.0.0.0/8]}";
     declare(&border, &[("default", bank)]);
-    let own = border.taken(SUBMITTER, &to, CONTENT).await;
+    let own = border.send_accepted(SUBMITTER, &to, CONTENT).await;
     assert!(own.text.starts_with("Received: "), "{}", own.text);
 
     let bounce = b"From: MAILER-DAEMON@host.bank.example\r\n\r\nx\r\n";
@@ -85,8 +89,8 @@ async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
 }
 
 #[tokio::test]
-async fn from_decides_whose_mail_without_a_sender_is() {
-    let border = Border::new("").await;
+async fn from_header_selects_tenant_for_null_sender() {
+    let border = InboundFixture::new("").await;
     let limited =
         "domain: a.example, outbound: {networks: [10.0.0.0/8], limits: {messagesPerHour: 2}}";
     let shared = "domain: b.example, inbound: {}, outbound: {networks: [10.0.0.0/8], class: bulk}";
@@ -129,7 +133,7 @@ async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
         config.body_bytes = 0;
         config.chunk_after = Duration::from_millis(200);
     };
-    let border = Border::with(VERSIONS[0], "", adjust).await;
+    let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
     let header = format!("From: a@client.example\r\n{}", "X: y\r\n".repeat(42_000));
     let mut stalled = Vec::new();
     for _ in 0..8 {
@@ -139,7 +143,9 @@ async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
         stalled.push(client);
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let ends = stalled.iter_mut().map(|client| client.ask("\r\nx\r\n."));
+    let ends = stalled
+        .iter_mut()
+        .map(|client| client.command("\r\nx\r\n."));
     let replies = futures::future::join_all(ends).await;
     let count = |code| replies.iter().filter(|one| one.starts_with(code)).count();
     assert!(count("452 4.3.1") > 0, "{replies:?}");

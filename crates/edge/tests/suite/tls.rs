@@ -18,13 +18,13 @@ use tokio_rustls::client::TlsStream;
 use crate::world::{Client, World};
 
 /// A change of files is in use after this at most.
-const RELOADED: Duration = Duration::from_secs(5);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes any certificate: what is tested is which one came.
 #[derive(Debug)]
-struct Any;
+struct AcceptAnyCertificate;
 
-impl ServerCertVerifier for Any {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -71,13 +71,13 @@ pub async fn secure(socket: TcpStream, name: &str) -> Secured {
             .with_safe_default_protocol_versions()
             .unwrap()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Any))
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
             .with_no_client_auth();
     let name = ServerName::try_from(name.to_owned()).unwrap();
-    let shaken = TlsConnector::from(Arc::new(config))
+    let handshake = TlsConnector::from(Arc::new(config))
         .connect(name, socket)
         .await;
-    Client(BufReader::new(shaken.unwrap()))
+    Client(BufReader::new(handshake.unwrap()))
 }
 
 fn certificate(client: &Secured) -> CertificateDer<'static> {
@@ -107,7 +107,7 @@ async fn world(dir: &Path, handshake: Duration) -> (World, SocketAddr) {
     let adjust = |config: &mut edge::Config| {
         config.certificates = Some(certificates);
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
-        config.handshake = handshake;
+        config.handshake_timeout = handshake;
     };
     let world = World::with(adjust, Duration::from_secs(120)).await;
     let implicit = world.edge.as_ref().unwrap().addresses()[1];
@@ -117,19 +117,22 @@ async fn world(dir: &Path, handshake: Duration) -> (World, SocketAddr) {
 async fn implicit(address: SocketAddr, name: &str) -> Secured {
     let mut client = secure(TcpStream::connect(address).await.unwrap(), name).await;
     assert!(client.reply().await.starts_with("220 "));
-    assert!(client.ask("EHLO [127.0.0.1]").await.starts_with("250"));
+    assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
     client
 }
 
 #[tokio::test]
-async fn after_starttls_the_trace_header_and_the_queue_say_how_it_came() {
+async fn starttls_is_recorded_in_trace_and_origin() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), "mx.test");
     let (world, _) = world(dir.path(), Duration::from_secs(30)).await;
     let mut plain = world.client().await;
-    assert_eq!(plain.ask("STARTTLS").await, "220 2.0.0 ready to start TLS");
+    assert_eq!(
+        plain.command("STARTTLS").await,
+        "220 2.0.0 ready to start TLS"
+    );
     let mut client = secure(plain.0.into_inner(), "mx.test").await;
-    assert!(client.ask("EHLO [127.0.0.1]").await.starts_with("250"));
+    assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
     let reply = client
         .mail(
             "a@client.example",
@@ -164,13 +167,13 @@ async fn commands_behind_starttls_in_clear_do_not_survive_the_handshake() {
         .await;
     assert!(plain.reply().await.starts_with("220 "));
     let mut client = secure(plain.0.into_inner(), "mx.test").await;
-    let reply = client.ask("RCPT TO:<b@else.example>").await;
+    let reply = client.command("RCPT TO:<b@else.example>").await;
     assert_eq!(reply, "503 5.5.1 bad sequence of commands");
-    assert!(client.ask("NOOP").await.starts_with("250 2.0.0 ok"));
+    assert!(client.command("NOOP").await.starts_with("250 2.0.0 ok"));
 }
 
 #[tokio::test]
-async fn a_changed_certificate_is_in_the_next_handshake_and_open_sessions_go_on() {
+async fn certificate_reload_affects_only_new_handshakes() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
     let (first, other) = (write(&a, "a.test"), write(&b, "b.test"));
@@ -181,17 +184,17 @@ async fn a_changed_certificate_is_in_the_next_handshake_and_open_sessions_go_on(
     open.begin("a@client.example", &["b@else.example"]).await;
 
     let second = write(&a, "a.test");
-    let until = tokio::time::Instant::now() + RELOADED;
+    let until = tokio::time::Instant::now() + RELOAD_TIMEOUT;
     while certificate(&implicit(address, "a.test").await) != second {
         assert!(
             tokio::time::Instant::now() < until,
-            "not in use after {RELOADED:?}"
+            "not in use after {RELOAD_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     open.send(b"x: y\r\n\r\nz\r\n.\r\n").await;
     assert!(open.reply().await.starts_with("250 2.0.0 queued"));
-    assert!(open.ask("QUIT").await.starts_with("221 "));
+    assert!(open.command("QUIT").await.starts_with("221 "));
 
     // A key without its certificate changes nothing.
     std::fs::copy(b.join("tls.key"), a.join("tls.key")).unwrap();
@@ -201,64 +204,64 @@ async fn a_changed_certificate_is_in_the_next_handshake_and_open_sessions_go_on(
 }
 
 #[tokio::test]
-async fn where_certificates_may_wait_starttls_is_offered_when_the_first_comes() {
+async fn starttls_is_offered_once_a_certificate_appears() {
     let dir = tempfile::tempdir().unwrap();
     let certificates = Arc::new(Certificates::load_or_wait(dir.path(), Some("late")).unwrap());
     let adjust = |config: &mut edge::Config| config.certificates = Some(certificates);
     let world = World::with(adjust, Duration::from_secs(120)).await;
-    let starttls = async || world.client().await.ask("STARTTLS").await;
+    let starttls = async || world.client().await.command("STARTTLS").await;
     assert!(starttls().await.starts_with("502 "));
     write(&dir.path().join("late"), "mx.test");
-    let until = tokio::time::Instant::now() + RELOADED;
+    let until = tokio::time::Instant::now() + RELOAD_TIMEOUT;
     while !starttls().await.starts_with("220 ") {
         assert!(
             tokio::time::Instant::now() < until,
-            "not in use after {RELOADED:?}"
+            "not in use after {RELOAD_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test]
-async fn a_client_that_stands_still_in_the_handshake_loses_its_connection() {
+async fn stalled_handshake_times_out() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), "mx.test");
     let (world, address) = world(dir.path(), Duration::from_millis(300)).await;
     let silent: Client = Client::connect(address).await;
     let mut plain = world.client().await;
-    assert!(plain.ask("STARTTLS").await.starts_with("220 "));
-    assert_eq!(plain.rest().await, "");
-    assert_eq!(silent.rest().await, "");
+    assert!(plain.command("STARTTLS").await.starts_with("220 "));
+    assert_eq!(plain.read_to_end().await, "");
+    assert_eq!(silent.read_to_end().await, "");
 }
 
 #[tokio::test]
-async fn where_starttls_is_required_nothing_is_taken_before_it() {
+async fn required_starttls_rejects_plaintext_mail() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), "mx.test");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let adjust = |config: &mut edge::Config| {
         config.certificates = Some(certificates);
-        config.starttls = edge::StartTlsUse::Required;
+        config.starttls = edge::StartTlsPolicy::Required;
     };
     let world = World::with(adjust, Duration::from_secs(120)).await;
     let mut client = world.client().await;
-    let reply = client.ask("MAIL FROM:<a@client.example>").await;
+    let reply = client.command("MAIL FROM:<a@client.example>").await;
     assert_eq!(reply, "530 5.7.0 must issue STARTTLS first");
 }
 
 #[tokio::test]
-async fn where_starttls_is_switched_off_a_certificate_for_other_listeners_does_not_bring_it() {
+async fn disabled_starttls_is_not_offered_despite_certificate() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), "mx.test");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let adjust = |config: &mut edge::Config| {
         config.certificates = Some(certificates);
-        config.starttls = edge::StartTlsUse::Never;
+        config.starttls = edge::StartTlsPolicy::Never;
     };
     let world = World::with(adjust, Duration::from_secs(120)).await;
     let mut client = world.client().await;
-    let offered = client.ask("EHLO client.example").await;
+    let offered = client.command("EHLO client.example").await;
     assert!(!offered.contains("STARTTLS"), "{offered}");
-    let reply = client.ask("STARTTLS").await;
+    let reply = client.command("STARTTLS").await;
     assert!(reply.starts_with("502 "), "{reply}");
 }

@@ -13,7 +13,7 @@ const ENFORCE: &str = "a@enforce.example";
 const OFF: &str = "a@off.example";
 
 /// Whether each recipient's sender hears of nothing.
-fn silent(stored: &Stored) -> Vec<bool> {
+fn dsn_suppressed(stored: &StoredMessage) -> Vec<bool> {
     let recipients = stored.facts.items.iter().flat_map(|item| &item.recipients);
     let wishes = recipients.map(|to| to.dsn.clone().unwrap_or_default());
     wishes
@@ -31,31 +31,31 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn results_stand_above_the_trace_and_the_content_stays_in_each_version_and_size() {
+async fn results_precede_trace_and_content_is_unchanged() {
     for version in VERSIONS {
-        let border = Border::with(version, "", |_| {}).await;
+        let border = InboundFixture::with(version, "", |_| {}).await;
         // The second fits one request without our fields, and not with them.
-        for octets in [0, edge::CHUNK_BYTES_MAX - 600, 3 << 20] {
-            let content = signed(&large(octets));
-            let stored = border.taken(BANK, &[ENFORCE], &content).await;
-            stored.says(&[
+        for size in [0, edge::CHUNK_BYTES_MAX - 600, 3 << 20] {
+            let content = signed(&large(size));
+            let stored = border.send_accepted(BANK, &[ENFORCE], &content).await;
+            stored.assert_results_contain(&[
                 "Results: mx.test;",
                 "iprev=pass",
                 "spf=pass",
                 "dkim=pass",
                 "dmarc=pass",
             ]);
-            assert!(stored.content() == content, "{version} {octets}");
-            stored.knows_its_header_size();
+            assert!(stored.content() == content, "{version} {size}");
+            stored.assert_header_size();
             assert_eq!(stored.facts.head.is_some(), version > 3);
-            assert_eq!(silent(&stored), [false]);
+            assert_eq!(dsn_suppressed(&stored), [false]);
         }
     }
 }
 
 #[tokio::test]
 async fn a_forgery_is_refused_only_if_all_recipients_enforce() {
-    let border = Border::new("postmaster: root@else.example").await;
+    let border = InboundFixture::new("postmaster: root@else.example").await;
     for to in [
         &[ENFORCE][..],
         &[ENFORCE, "b@strict.example"],
@@ -68,25 +68,27 @@ async fn a_forgery_is_refused_only_if_all_recipients_enforce() {
             "{reply}"
         );
     }
-    assert_eq!(border.queued(), 0);
+    assert_eq!(border.queued_count(), 0);
     for to in [
         &[REPORT][..],
         &[ENFORCE, REPORT],
         &[OFF, ENFORCE],
         &["Postmaster"],
     ] {
-        let stored = border.taken(STRANGER, to, CONTENT).await;
-        stored.says(&["spf=fail", "dmarc=fail"]);
-        assert_eq!(silent(&stored), vec![true; to.len()]);
+        let stored = border.send_accepted(STRANGER, to, CONTENT).await;
+        stored.assert_results_contain(&["spf=fail", "dmarc=fail"]);
+        assert_eq!(dsn_suppressed(&stored), vec![true; to.len()]);
         assert_eq!(stored.facts.return_path, FROM);
     }
 }
 
 #[tokio::test]
-async fn enforce_takes_forwarded_mail_and_what_its_owner_does_not_want_refused() {
-    let border = Border::new("").await;
-    let forwarded = border.taken(STRANGER, &[ENFORCE], &signed(CONTENT)).await;
-    forwarded.says(&["spf=fail", "dkim=pass", "dmarc=pass"]);
+async fn enforce_accepts_forwarded_mail_and_non_reject_policies() {
+    let border = InboundFixture::new("").await;
+    let forwarded = border
+        .send_accepted(STRANGER, &[ENFORCE], &signed(CONTENT))
+        .await;
+    forwarded.assert_results_contain(&["spf=fail", "dkim=pass", "dmarc=pass"]);
     let changed = signed(CONTENT) + "A footer.\r\n";
     assert!(
         border
@@ -99,14 +101,14 @@ async fn enforce_takes_forwarded_mail_and_what_its_owner_does_not_want_refused()
         border
             .dns
             .set_txt("_dmarc.bank.example", Answer::Found(vec![record]));
-        let stored = border.taken(STRANGER, &[ENFORCE], &changed).await;
-        stored.says(&["dkim=fail", "dmarc=fail"]);
+        let stored = border.send_accepted(STRANGER, &[ENFORCE], &changed).await;
+        stored.assert_results_contain(&["dkim=fail", "dmarc=fail"]);
     }
 }
 
 #[tokio::test]
-async fn an_author_behind_a_line_that_is_no_field_or_without_a_body_counts() {
-    let border = Border::new("").await;
+async fn author_is_checked_after_invalid_line_or_without_body() {
+    let border = InboundFixture::new("").await;
     for content in [
         format!("A: b\r\nno field\r\n{CONTENT}"),
         format!("From: {FROM}\r\n"),
@@ -118,7 +120,7 @@ async fn an_author_behind_a_line_that_is_no_field_or_without_a_body_counts() {
 
 #[tokio::test]
 async fn more_authors_than_are_checked_do_not_get_past_enforce() {
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     let others: String = (0..20).map(|n| format!("a@d{n}.example, ")).collect();
     let reply = border
         .send(
@@ -135,55 +137,59 @@ async fn more_authors_than_are_checked_do_not_get_past_enforce() {
 
 #[tokio::test]
 async fn chunks_of_a_refused_message_are_abandoned_and_the_session_goes_on() {
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     let mut client = border.client(STRANGER).await;
     client.begin(FROM, &[ENFORCE]).await;
     client.send(large(3 << 20).as_bytes()).await;
     let chunks = || border.world.store.chunk_counts();
     eventually("it streams", || chunks() == [2]).await;
-    assert!(client.ask(".").await.starts_with("550 "));
+    assert!(client.command(".").await.starts_with("550 "));
     eventually("it is abandoned", || chunks().is_empty()).await;
-    assert_eq!(border.queued(), 0);
+    assert_eq!(border.queued_count(), 0);
     let reply = client.mail(FROM, &[REPORT], CONTENT.as_bytes()).await;
-    border.stored(&reply).says(&["dmarc=fail"]);
+    border
+        .stored(&reply)
+        .assert_results_contain(&["dmarc=fail"]);
 }
 
 #[tokio::test]
 async fn lookups_begin_before_the_content_and_never_for_submitters_or_off() {
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     for (address, to) in [
         (SUBMITTER, "b@else.example"),
         (SUBMITTER, OFF),
         (STRANGER, OFF),
     ] {
-        let stored = border.taken(address, &[to], CONTENT).await;
+        let stored = border.send_accepted(address, &[to], CONTENT).await;
         assert!(stored.text.starts_with("Received: "), "{}", stored.text);
-        assert_eq!(silent(&stored), [false]);
+        assert_eq!(dsn_suppressed(&stored), [false]);
     }
     assert_eq!(border.dns.questions(), 0);
     let mut client = border.client(STRANGER).await;
-    client.ask(&format!("MAIL FROM:<{FROM}>")).await;
-    client.ask(&format!("RCPT TO:<{REPORT}>")).await;
+    client.command(&format!("MAIL FROM:<{FROM}>")).await;
+    client.command(&format!("RCPT TO:<{REPORT}>")).await;
     eventually("lookups begin", || border.dns.questions() > 0).await;
 }
 
 #[tokio::test]
-async fn a_failure_of_spf_or_dmarc_alone_overrides_notify_and_keeps_the_other_parameters() {
-    let border = Border::new("").await;
+async fn spf_or_dmarc_failure_overrides_only_notify() {
+    let border = InboundFixture::new("").await;
     for (from, content) in [
         (FROM, "From: a@else.example\r\n\r\n"),
         ("a@else.example", CONTENT),
     ] {
         let mut client = border.client(STRANGER).await;
-        client.ask(&format!("MAIL FROM:<{from}> ENVID=e1")).await;
         client
-            .ask(&format!(
+            .command(&format!("MAIL FROM:<{from}> ENVID=e1"))
+            .await;
+        client
+            .command(&format!(
                 "RCPT TO:<{REPORT}> NOTIFY=SUCCESS,FAILURE ORCPT=rfc822;o@x.example"
             ))
             .await;
-        client.ask("DATA").await;
-        let stored = border.stored(&client.ask(&format!("{content}.")).await);
-        assert_eq!(silent(&stored), [true], "{from}");
+        client.command("DATA").await;
+        let stored = border.stored(&client.command(&format!("{content}.")).await);
+        assert_eq!(dsn_suppressed(&stored), [true], "{from}");
         let dsn = stored.facts.items[0].recipients[0].dsn.as_ref().unwrap();
         assert_eq!(dsn.original, "rfc822;o@x.example");
         assert_eq!(stored.facts.dsn.unwrap().envid, "e1");
@@ -192,21 +198,21 @@ async fn a_failure_of_spf_or_dmarc_alone_overrides_notify_and_keeps_the_other_pa
 
 /// A list learns from reports which of its members are gone.
 #[tokio::test]
-async fn a_return_path_that_spf_proves_gets_reports_although_dmarc_fails() {
-    let border = Border::new("").await;
+async fn spf_pass_keeps_bounces_despite_dmarc_failure() {
+    let border = InboundFixture::new("").await;
     let record = format!("v=spf1 ip4:{STRANGER} -all").into_bytes();
     let dns = &border.dns;
     dns.set_txt("list.example", Answer::Found(vec![record]));
     let mut client = border.client(STRANGER).await;
     let from = "bounces@list.example";
     let stored = border.stored(&client.mail(from, &[REPORT], CONTENT.as_bytes()).await);
-    stored.says(&["spf=pass", "dmarc=fail"]);
-    assert_eq!(silent(&stored), [false]);
+    stored.assert_results_contain(&["spf=pass", "dmarc=fail"]);
+    assert_eq!(dsn_suppressed(&stored), [false]);
 }
 
 #[tokio::test]
 async fn ordinary_mail_flows_while_others_use_up_the_memory_for_held_content() {
-    let border = Border::with(VERSIONS[0], "", |config| config.body_bytes = 0).await;
+    let border = InboundFixture::with(VERSIONS[0], "", |config| config.body_bytes = 0).await;
     let unfinished = format!("X: {}\r\n", "y".repeat(900)).repeat(110);
     let mut stalled = Vec::new();
     for n in 0..16 {
@@ -217,7 +223,7 @@ async fn ordinary_mail_flows_while_others_use_up_the_memory_for_held_content() {
     }
     let content = large(100_000);
     for address in [BANK, SUBMITTER] {
-        let taken = border.taken(address, &[REPORT], &content);
+        let taken = border.send_accepted(address, &[REPORT], &content);
         let taken = tokio::time::timeout(Duration::from_secs(10), taken).await;
         assert!(taken.is_ok(), "mail of {address} waits");
     }
@@ -225,9 +231,9 @@ async fn ordinary_mail_flows_while_others_use_up_the_memory_for_held_content() {
 
 #[tokio::test]
 async fn version_3_gets_no_facts_that_it_cannot_store() {
-    let border = Border::with(3, "", |_| {}).await;
-    let stored = border.taken(STRANGER, &[REPORT], CONTENT).await;
-    stored.says(&["dmarc=fail"]);
+    let border = InboundFixture::with(3, "", |_| {}).await;
+    let stored = border.send_accepted(STRANGER, &[REPORT], CONTENT).await;
+    stored.assert_results_contain(&["dmarc=fail"]);
     assert_eq!(stored.facts.items[0].recipients[0].dsn, None);
 }
 
@@ -246,49 +252,52 @@ async fn results_with_our_id_are_removed_from_all_mail_that_reaches_our_domains(
         forged[0], forged[1], forged[2], forged[0]
     );
     for version in VERSIONS {
-        let border = Border::with(version, "authenticationId: border.example", |_| {}).await;
+        let border =
+            InboundFixture::with(version, "authenticationId: border.example", |_| {}).await;
         for (address, to) in [(STRANGER, REPORT), (STRANGER, OFF), (SUBMITTER, OFF)] {
-            let stored = border.taken(address, &[to], &content).await;
+            let stored = border.send_accepted(address, &[to], &content).await;
             assert_eq!(stored.content(), clean, "{address} {to}");
-            stored.knows_its_header_size();
+            stored.assert_header_size();
         }
-        let leaving = border.taken(SUBMITTER, &["b@else.example"], &content).await;
+        let leaving = border
+            .send_accepted(SUBMITTER, &["b@else.example"], &content)
+            .await;
         assert_eq!(leaving.content(), content);
         let hidden = format!("no field\r\n{}{CONTENT}", forged[0]);
-        let stored = border.taken(BANK, &[REPORT], &hidden).await;
+        let stored = border.send_accepted(BANK, &[REPORT], &hidden).await;
         assert_eq!(stored.content(), format!("no field\r\n{CONTENT}"));
-        stored.says(&["Results: border.example;"]);
+        stored.assert_results_contain(&["Results: border.example;"]);
     }
 }
 
 #[tokio::test]
 async fn a_signature_over_a_forged_field_is_checked_before_that_is_removed() {
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     let content = signed(&format!(
         "Authentication-Results: mx.test; none\r\n{CONTENT}"
     ));
-    let stored = border.taken(STRANGER, &[ENFORCE], &content).await;
-    stored.says(&["dkim=pass"]);
+    let stored = border.send_accepted(STRANGER, &[ENFORCE], &content).await;
+    stored.assert_results_contain(&["dkim=pass"]);
     assert!(!stored.text.contains("mx.test; none"));
 }
 
 #[tokio::test]
 async fn content_cannot_continue_a_field_of_ours() {
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     let content = "\t; dmarc=pass\r\nA: b\r\n\r\n";
-    let stored = border.taken(STRANGER, &[REPORT], content).await;
+    let stored = border.send_accepted(STRANGER, &[REPORT], content).await;
     assert_eq!(stored.content(), format!("\r\n{content}"));
-    stored.knows_its_header_size();
+    stored.assert_header_size();
 }
 
 #[tokio::test]
-async fn a_name_that_fails_refuses_nothing() {
+async fn dns_failure_does_not_reject_mail() {
     for name in [
         "bank.example",
         "_dmarc.bank.example",
         "s._domainkey.bank.example",
     ] {
-        let border = Border::new("").await;
+        let border = InboundFixture::new("").await;
         border
             .dns
             .set_txt(name, Answer::TempFail("SERVFAIL".into()));
@@ -296,8 +305,8 @@ async fn a_name_that_fails_refuses_nothing() {
             true => signed(CONTENT),
             false => CONTENT.into(),
         };
-        let stored = border.taken(STRANGER, &[ENFORCE], &content).await;
-        stored.says(&["dmarc=temperror"]);
+        let stored = border.send_accepted(STRANGER, &[ENFORCE], &content).await;
+        stored.assert_results_contain(&["dmarc=temperror"]);
     }
 }
 
@@ -306,65 +315,67 @@ async fn name_servers_that_say_nothing_delay_mail_by_the_deadline_and_no_longer(
     let mute = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let adjust = |config: &mut edge::Config| {
         config.resolver = Resolver::with_name_servers(&[mute.local_addr().unwrap()]).unwrap();
-        config.verify = Duration::from_millis(200);
+        config.verify_timeout = Duration::from_millis(200);
     };
-    let border = Border::with(VERSIONS[0], "", adjust).await;
+    let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
     let began = Instant::now();
-    let stored = border.taken(STRANGER, &[ENFORCE], &signed(CONTENT)).await;
+    let stored = border
+        .send_accepted(STRANGER, &[ENFORCE], &signed(CONTENT))
+        .await;
     assert!(
         began.elapsed() < Duration::from_secs(2),
         "{:?}",
         began.elapsed()
     );
-    stored.says(&[
+    stored.assert_results_contain(&[
         "iprev=temperror",
         "spf=temperror",
         "dkim=temperror",
         "dmarc=temperror",
     ]);
-    assert_eq!(silent(&stored), [false]);
+    assert_eq!(dsn_suppressed(&stored), [false]);
 }
 
 #[tokio::test]
-async fn the_address_of_a_proxy_is_not_held_against_the_sender() {
-    let border = Border::new("").await;
+async fn proxy_address_is_not_used_for_spf() {
+    let border = InboundFixture::new("").await;
     let mut client = Client::connect(border.world.address).await;
-    client.ask("PROXY UNKNOWN").await;
-    client.ask("EHLO mx.bank.example").await;
+    client.command("PROXY UNKNOWN").await;
+    client.command("EHLO mx.bank.example").await;
     for (content, dmarc) in [
         (CONTENT.into(), "dmarc=temperror"),
         (signed(CONTENT), "dmarc=pass"),
     ] {
         let stored = border.stored(&client.mail(FROM, &[ENFORCE], content.as_bytes()).await);
-        stored.says(&["spf=temperror", dmarc]);
-        assert_eq!(silent(&stored), [false]);
+        stored.assert_results_contain(&["spf=temperror", dmarc]);
+        assert_eq!(dsn_suppressed(&stored), [false]);
     }
 }
 
 #[tokio::test]
 async fn bdat_is_verified_and_cleared_wherever_its_chunks_end() {
-    let border = Border::new("").await;
+    let border = InboundFixture::new("").await;
     let clean = signed(&format!("{CONTENT}.\r\n..\r\n"));
     let content = format!("Authentication-Results: mx.test; none\r\n{clean}");
     let mut client = border.client(STRANGER).await;
     for size in [1, 7, content.len()] {
-        client.ask(&format!("MAIL FROM:<{FROM}>")).await;
-        client.ask(&format!("RCPT TO:<{ENFORCE}>")).await;
+        client.command(&format!("MAIL FROM:<{FROM}>")).await;
+        client.command(&format!("RCPT TO:<{ENFORCE}>")).await;
         for chunk in content.as_bytes().chunks(size) {
             client
                 .send(&[format!("BDAT {}\r\n", chunk.len()).as_bytes(), chunk].concat())
                 .await;
             assert!(client.reply().await.starts_with("250 "));
         }
-        let stored = border.stored(&client.ask("BDAT 0 LAST").await);
-        stored.says(&["dkim=pass", "dmarc=pass"]);
+        let stored = border.stored(&client.command("BDAT 0 LAST").await);
+        stored.assert_results_contain(&["dkim=pass", "dmarc=pass"]);
         assert_eq!(stored.content(), clean);
     }
-    client.ask(&format!("MAIL FROM:<{FROM}>")).await;
-    client.ask(&format!("RCPT TO:<{ENFORCE}>")).await;
+    client.command(&format!("MAIL FROM:<{FROM}>")).await;
+    client.command(&format!("RCPT TO:<{ENFORCE}>")).await;
     client
         .send(format!("BDAT {} LAST\r\n{CONTENT}", CONTENT.len()).as_bytes())
         .await;
     assert!(client.reply().await.starts_with("550 "));
-    assert_eq!(border.queued(), 3);
+    assert_eq!(border.queued_count(), 3);
 }

@@ -47,14 +47,14 @@ fn middle_ms(bucket: u16) -> u64 {
 
 /// A histogram of the time from acceptance until a next hop took the message.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Latency {
+pub struct LatencyHistogram {
     /// A bit for each bucket in use. Most domains get little mail, so most buckets are empty.
     used: u128,
     /// The counts of those buckets, in order.
     counts: Vec<u64>,
 }
 
-impl Latency {
+impl LatencyHistogram {
     /// Records one delivery.
     pub fn record(&mut self, ms: u64) {
         self.add(bucket(ms), 1);
@@ -97,13 +97,13 @@ impl Latency {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
     /// Of delivered and relayed recipients.
-    pub latency: Latency,
+    pub latency: LatencyHistogram,
     pub(super) plain: [u64; PLAIN],
 }
 
 impl Counts {
     /// Events of this kind. Gaps are not counted.
-    pub fn of(&self, kind: Kind) -> u64 {
+    pub fn by_kind(&self, kind: Kind) -> u64 {
         if kind == Kind::Gap {
             0
         } else {
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_within_an_eighth() {
-        let mut latency = Latency::default();
+        let mut latency = LatencyHistogram::default();
         assert_eq!(latency.percentile_ms(50.0), None);
         (1..=100u64).rev().for_each(|n| latency.record(n.pow(4)));
         for percent in 1..=100u64 {

@@ -57,7 +57,7 @@ impl Table {
     /// Sorts the rows and keeps the first `top`; 0 keeps all.
     pub fn keep_top(&mut self, top: usize) {
         // Rows are large, so their positions are sorted instead.
-        let size = |counts: &Counts| Reverse((counts.of(Kind::Accepted), counts.events()));
+        let size = |counts: &Counts| Reverse((counts.by_kind(Kind::Accepted), counts.events()));
         let rows = self.rows.iter().enumerate();
         let mut order: Vec<_> = rows
             .map(|(at, (key, counts))| (size(counts), key, at))
@@ -133,10 +133,10 @@ fn put_pairs(out: &mut Vec<u8>, pairs: impl Iterator<Item = (u16, u64)> + Clone)
 fn read_counts(from: &mut Reader<'_>) -> Option<Counts> {
     let mut counts = Counts::default();
     for _ in 0..from.number()? {
-        counts.add_plain(from.narrow()?, from.number()?);
+        counts.add_plain(from.number_as()?, from.number()?);
     }
     for _ in 0..from.number()? {
-        counts.latency.add(from.narrow()?, from.number()?);
+        counts.latency.add(from.number_as()?, from.number()?);
     }
     Some(counts)
 }
@@ -144,9 +144,9 @@ fn read_counts(from: &mut Reader<'_>) -> Option<Counts> {
 fn read_gap(from: &mut Reader<'_>) -> Option<Event> {
     Some(Event {
         id: EventId {
-            shard: from.narrow()?,
+            shard: from.number_as()?,
             index: from.number()?,
-            number: from.narrow()?,
+            number: from.number_as()?,
         },
         time_ms: from.number()?,
         kind: Kind::Gap,

@@ -3,14 +3,14 @@
 use events::{Feedback, Reason};
 use mail::EnhancedCode;
 
-use super::{doubt, one_line};
+use super::{exempt_from_suppression, one_line};
 
 /// Local parts of addresses that a bounce names as its author or as a contact.
 const ROLE_NAMES: &[&str] = &["abuse", "mailer-daemon", "postmaster", "support"];
 
 /// What the text around a diagnostic says about the refusal.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Context {
+pub(super) struct DiagnosticContext {
     /// It may be about the sender or an address behind an alias, or the text contradicts it.
     pub(super) is_doubtful: bool,
     /// It answered the content. Some filters say "user unknown" there to hide that they filter.
@@ -25,7 +25,7 @@ pub(super) fn describe(
     text: &str,
     stated: Option<EnhancedCode>,
     recipient: &str,
-    context: Context,
+    context: DiagnosticContext,
 ) -> Feedback {
     let text = one_line(text);
     // Exchange Online writes its own summary, an arrow, and then the reply.
@@ -71,7 +71,7 @@ pub(super) fn describe(
         || may_be_filter && !quoted.as_ref().is_some_and(is_bad_address)
         || names_only_others(reply, recipient)
     {
-        doubt(&mut detail);
+        exempt_from_suppression(&mut detail);
     }
     detail
 }

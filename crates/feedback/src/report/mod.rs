@@ -21,11 +21,11 @@ use parts::{Fields, Part};
 use status::Outcome;
 
 /// Octets that are read of a report. Its fields come before the returned message, which may be large.
-pub const REPORT_OCTETS_MAX: usize = 256 * 1024;
+pub const REPORT_BYTES_MAX: usize = 256 * 1024;
 /// Recipients, or quoted addresses, that are read of a report. An item has at most 100 recipients, and aliases add some.
 const ADDRESSES_MAX: usize = 500;
 /// Octets of a report's text in an event: as many as of a next hop's reply.
-const TEXT_OCTETS_MAX: usize = 512;
+const TEXT_BYTES_MAX: usize = 512;
 
 const STATUS_TYPES: &[&str] = &["message/delivery-status", "message/global-delivery-status"];
 const RETURNED_TYPES: &[&str] = &[
@@ -82,14 +82,16 @@ impl Bounce {
         }
         found.retain(|(address, _)| !notice.is_from(address));
         if is_doubtful {
-            found.iter_mut().for_each(|(_, detail)| doubt(detail));
+            found
+                .iter_mut()
+                .for_each(|(_, detail)| exempt_from_suppression(detail));
         }
         found
     }
 }
 
 /// Keeps a failure from counting towards suppression.
-pub(crate) fn doubt(detail: &mut Feedback) {
+pub(crate) fn exempt_from_suppression(detail: &mut Feedback) {
     if detail.reason == Some(Reason::UnknownRecipient) {
         detail.reason = Some(Reason::Other);
     }
@@ -145,13 +147,13 @@ impl Report {
 }
 
 /// The addresses that the body of a message mentions.
-pub(crate) fn mentioned(message: &[u8]) -> Vec<Mailbox> {
+pub(crate) fn mentioned_addresses(message: &[u8]) -> Vec<Mailbox> {
     let (_, parts) = bounded_parts(message);
     addresses_in(parts.iter().map(|part| part.text.as_str()))
 }
 
 fn bounded_parts(message: &[u8]) -> (Fields, Vec<Part>) {
-    parts::split(&message[..message.len().min(REPORT_OCTETS_MAX)])
+    parts::split(&message[..message.len().min(REPORT_BYTES_MAX)])
 }
 
 fn bounce(status: Option<&str>, notice: Notice) -> Report {
@@ -178,21 +180,21 @@ fn complaint(fields: &Fields, returned: &Fields) -> Report {
     }
     // To is no evidence: every recipient's copy has the same.
     let recipients = fields
-        .each("Original-Rcpt-To")
-        .chain(fields.each("Removal-Recipient"))
-        .chain(returned.each(OUTLOOK_RECIPIENT))
-        .chain(returned.each("Delivered-To"));
+        .get_all("Original-Rcpt-To")
+        .chain(fields.get_all("Removal-Recipient"))
+        .chain(returned.get_all(OUTLOOK_RECIPIENT))
+        .chain(returned.get_all("Delivered-To"));
     // Received and Authentication-Results quote the return path too, as in `smtp.mailfrom=`.
     let anywhere = returned.all.iter().flat_map(|field| field.1.split('='));
     let stated = fields
-        .each("Original-Mail-From")
-        .chain(returned.each("Return-Path"));
-    let reporter = match untyped(fields.get("Reporting-MTA")) {
+        .get_all("Original-Mail-From")
+        .chain(returned.get_all("Return-Path"));
+    let reporter = match strip_type_prefix(fields.get("Reporting-MTA")) {
         "" => fields.get("User-Agent"),
         host => host,
     };
     let repeated = returned
-        .each(RETURN_PATH_FIELD)
+        .get_all(RETURN_PATH_FIELD)
         .filter_map(parse_return_path_field);
     let return_paths = repeated.chain(addresses_in(stated.chain(anywhere)));
     Report::Complaint(Complaint {
@@ -209,7 +211,7 @@ fn complaint(fields: &Fields, returned: &Fields) -> Report {
 fn complainant(value: &str) -> String {
     match address(value) {
         Some(mailbox) => mailbox.to_string().to_lowercase(),
-        None => events::bare(untyped(value)).to_lowercase(),
+        None => events::trim_angle_brackets(strip_type_prefix(value)).to_lowercase(),
     }
 }
 
@@ -225,8 +227,8 @@ fn addresses_in<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<Mailbox> {
 /// Reads `rfc822; bob@else.example`, also without the type, in angle brackets or with a comment.
 /// A value with two different addresses names neither.
 fn address(value: &str) -> Option<Mailbox> {
-    let text = unescape(untyped(value));
-    let whole = Mailbox::parse(events::bare(&text), true).ok();
+    let text = unescape(strip_type_prefix(value));
+    let whole = Mailbox::parse(events::trim_angle_brackets(&text), true).ok();
     whole.or_else(|| {
         let mut all = addresses_in(std::iter::once(text.as_str())).into_iter();
         all.next().filter(|first| all.all(|other| other == *first))
@@ -249,7 +251,7 @@ fn unescape(text: &str) -> String {
 }
 
 /// A value without its type, such as `dns;` or `smtp;`.
-fn untyped(value: &str) -> &str {
+fn strip_type_prefix(value: &str) -> &str {
     match value.split_once(';') {
         Some((name, rest)) if !name.trim().contains([' ', '"', '@']) => rest.trim(),
         _ => value.trim(),
@@ -269,5 +271,5 @@ fn one_line(value: &str) -> Arc<str> {
         .filter(|word| !word.is_empty())
         .collect::<Vec<_>>()
         .join(" ");
-    line[..line.floor_char_boundary(TEXT_OCTETS_MAX)].into()
+    line[..line.floor_char_boundary(TEXT_BYTES_MAX)].into()
 }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use events::{Feedback, Reason};
 use mail_parser::decoders::html::html_to_text;
 
-use super::diagnostic::{self, Context, addresses, find_reply, find_status, is_role};
+use super::diagnostic::{self, DiagnosticContext, addresses, find_reply, find_status, is_role};
 use super::parts::{Fields, Part};
-use super::{ADDRESSES_MAX, TEXT_OCTETS_MAX, one_line};
+use super::{ADDRESSES_MAX, TEXT_BYTES_MAX, one_line};
 
 /// Replies of one recipient that are compared. The first few of a transcript give the cause.
 const REPLIES_MAX: usize = 4;
@@ -35,7 +35,7 @@ pub(super) struct Notice {
 /// What a notice says about one recipient.
 pub(super) struct Section {
     pub(super) diagnostic: String,
-    pub(super) context: Context,
+    pub(super) context: DiagnosticContext,
 }
 
 impl Notice {
@@ -67,7 +67,7 @@ impl Notice {
             }
             is_quoting &= line.ends_with([',', ';']);
         }
-        let failed = header.each("X-Failed-Recipients").flat_map(addresses);
+        let failed = header.get_all("X-Failed-Recipients").flat_map(addresses);
         let author = header.get("From").to_lowercase();
         let address = addresses(&author).last().unwrap_or_default();
         Notice {
@@ -176,7 +176,7 @@ impl Notice {
         let (mut owner, mut lists_successes) = (None, false);
         for line in self.text.lines() {
             if wording::is_heading(line) {
-                (owner, lists_successes) = (None, wording::heads_other_list(line));
+                (owner, lists_successes) = (None, wording::is_non_failure_heading(line));
             }
             let named = addresses(line).filter_map(|one| recipients.get(one.as_str()).copied());
             for address in named {
@@ -248,7 +248,7 @@ impl Section {
         let text = wording::normalize(&lines.join(" "));
         Section {
             diagnostic: diagnostic.unwrap_or_else(|| join(prose.iter().copied())),
-            context: Context {
+            context: DiagnosticContext {
                 is_doubtful: wording::raises_doubt(&text) || has_other_cause(lines),
                 is_after_content: wording::is_after_content(&text),
             },
@@ -275,7 +275,7 @@ fn replies<'a>(lines: &'a [&str]) -> impl Iterator<Item = String> + 'a {
 /// Whether a reply in the lines gives a cause that fits a valid address.
 fn has_other_cause(lines: &[&str]) -> bool {
     replies(lines).any(|reply| {
-        let reason = diagnostic::describe(&reply, None, "", Context::default()).reason;
+        let reason = diagnostic::describe(&reply, None, "", DiagnosticContext::default()).reason;
         !matches!(
             reason,
             Some(Reason::UnknownRecipient | Reason::Other | Reason::Connection)
@@ -287,10 +287,10 @@ fn has_other_cause(lines: &[&str]) -> bool {
 fn join<'a>(lines: impl Iterator<Item = &'a str>) -> String {
     let mut text = String::new();
     for line in lines.map(str::trim) {
-        if text.len() > TEXT_OCTETS_MAX {
+        if text.len() > TEXT_BYTES_MAX {
             break;
         }
-        text.extend([&line[..line.floor_char_boundary(TEXT_OCTETS_MAX)], " "]);
+        text.extend([&line[..line.floor_char_boundary(TEXT_BYTES_MAX)], " "]);
     }
     text
 }

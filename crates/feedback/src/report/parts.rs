@@ -48,7 +48,7 @@ impl Fields {
     }
 
     /// The values of all fields of this name.
-    pub(super) fn each(&self, name: &'static str) -> impl Iterator<Item = &str> {
+    pub(super) fn get_all(&self, name: &'static str) -> impl Iterator<Item = &str> {
         let named = self
             .all
             .iter()
@@ -58,7 +58,7 @@ impl Fields {
 
     /// The first of them; empty if there is none.
     pub(super) fn get(&self, name: &'static str) -> &str {
-        self.each(name).next().unwrap_or_default()
+        self.get_all(name).next().unwrap_or_default()
     }
 }
 
@@ -138,6 +138,6 @@ fn split_header(text: &str) -> (&str, &str) {
     }
 }
 
-fn to_text(octets: &[u8]) -> String {
-    String::from_utf8_lossy(octets).replace("\r\n", "\n")
+fn to_text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).replace("\r\n", "\n")
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use mail::EnhancedCode;
 
 use super::notice::Notice;
-use super::{ADDRESSES_MAX, Failure, address, diagnostic, keyword, one_line, untyped};
+use super::{ADDRESSES_MAX, Failure, address, diagnostic, keyword, one_line, strip_type_prefix};
 
 /// The fields of a report.
 #[derive(Default)]
@@ -57,7 +57,7 @@ pub(super) fn parse(text: &str) -> Status {
             open = name;
         } else if is_blank || starts_field(line) {
             if name == "reporting-mta" {
-                status.reporter = untyped(value).to_owned();
+                status.reporter = strip_type_prefix(value).to_owned();
             }
             open.clear();
         } else if let Some(Some(value)) = current.field(&open) {
@@ -104,7 +104,7 @@ impl Status {
             let key = fields.key();
             let section = sections.get(key.as_str());
             let stated = EnhancedCode::parse(&keyword(value(&fields.status)));
-            let text = match (untyped(value(&fields.diagnostic)), section) {
+            let text = match (strip_type_prefix(value(&fields.diagnostic)), section) {
                 ("", Some(section)) => section.diagnostic.as_str(),
                 (text, _) => text,
             };

@@ -127,14 +127,14 @@ fn failures_of_common_servers_are_read() {
 }
 
 #[test]
-fn base64_and_a_large_returned_message_change_nothing() {
+fn base64_and_large_returned_message_parse_identically() {
     let (header, body) = POSTFIX.split_once("\n\n").unwrap();
     let body = data_encoding::BASE64_MIME
         .encode(body.as_bytes())
         .replace('\r', "");
     let encoded = format!("{header}\nContent-Transfer-Encoding: BASE64\n\n{body}");
     assert_eq!(parse(&encoded), parse(POSTFIX));
-    let large = message(POSTFIX).replace("Hello", &"x".repeat(REPORT_OCTETS_MAX));
+    let large = message(POSTFIX).replace("Hello", &"x".repeat(REPORT_BYTES_MAX));
     assert_eq!(Report::parse(large.as_bytes()), parse(POSTFIX));
 }
 
@@ -153,7 +153,7 @@ fn a_complaint_gives_recipients_and_return_paths() {
 }
 
 #[test]
-fn an_address_in_a_name_or_comment_is_not_taken_for_the_recipient() {
+fn address_in_display_name_or_comment_is_not_the_recipient() {
     for value in [
         "rfc822; (bob@else.example) eve@else.example",
         "rfc822; \"bob@else.example\" <eve@else.example>",
@@ -165,14 +165,14 @@ fn an_address_in_a_name_or_comment_is_not_taken_for_the_recipient() {
 }
 
 #[test]
-fn other_mail_is_no_bounce_and_no_complaint() {
+fn other_mail_is_neither_bounce_nor_complaint() {
     for middle in [
         EXIM.replace("failed", "delayed"),
         EXIM.replace("failed", "delivered"),
         ARF.replace("Abuse", "not-spam"),
         ARF.replace("Abuse", "auth-failure"),
         format!("Content-Type: message/rfc822\n\n{EXIM}"),
-        format!("\n{}\n--outer\n{EXIM}", "x".repeat(REPORT_OCTETS_MAX)),
+        format!("\n{}\n--outer\n{EXIM}", "x".repeat(REPORT_BYTES_MAX)),
         "Content-Type: message/rfc822\n\n".repeat(8_000),
     ] {
         assert_eq!(parse(&middle), Report::Other, "{middle:.300}");
@@ -198,19 +198,19 @@ fn damaged_reports_give_bounded_plain_text() {
     let mut read = 0;
     for seed in 0..5_000 {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut octets = samples[random.random_range(0..samples.len())]
+        let mut bytes = samples[random.random_range(0..samples.len())]
             .clone()
             .into_bytes();
         for _ in 0..4 {
-            let at = random.random_range(0..octets.len());
+            let at = random.random_range(0..bytes.len());
             let piece = pieces[random.random_range(0..pieces.len())].as_bytes();
             match random.random_range(0..10u8) {
-                0 => octets.truncate(at + 1),
-                1..=4 => octets[at] = random.random(),
-                _ => octets = [&octets[..at], piece, &octets[at..]].concat(),
+                0 => bytes.truncate(at + 1),
+                1..=4 => bytes[at] = random.random(),
+                _ => bytes = [&bytes[..at], piece, &bytes[at..]].concat(),
             }
         }
-        let details: Vec<Feedback> = match Report::parse(&octets) {
+        let details: Vec<Feedback> = match Report::parse(&bytes) {
             Report::Bounce(bounce) => {
                 let bob = "bob@else.example";
                 let in_text = bounce.failures_in_text(&[bob].into(), Some(bob));
@@ -226,7 +226,7 @@ fn damaged_reports_give_bounded_plain_text() {
             .flat_map(|one| [&one.reporter, &one.status, &one.text])
         {
             assert!(
-                text.len() <= TEXT_OCTETS_MAX && !text.contains(char::is_control),
+                text.len() <= TEXT_BYTES_MAX && !text.contains(char::is_control),
                 "seed {seed}"
             );
         }

@@ -44,13 +44,13 @@ fn bit(field: usize) -> u32 {
 }
 
 /// The earlier rows from which one row is predicted.
-struct Models<'r, 'a> {
+struct Predictor<'r, 'a> {
     previous: Option<&'r Row<'a>>,
     same_message: Option<&'r Row<'a>>,
     same_kind: Option<&'r Row<'a>>,
 }
 
-impl<'a> Models<'_, 'a> {
+impl<'a> Predictor<'_, 'a> {
     /// Uses only the fields of `row` that precede `field`.
     #[inline]
     fn number(&self, field: usize, row: &Row<'_>) -> u64 {
@@ -91,7 +91,7 @@ pub fn split<'r, 'a>(
             last
         };
         let (block, rest) = rows.split_at(rows.partition_point(|row| row.index() <= end));
-        blocks.push((Span::of(first, end, block), block));
+        blocks.push((Span::from_rows(first, end, block), block));
         (first, rows) = (end + 1, rest);
     }
     blocks
@@ -116,7 +116,7 @@ pub fn encode(span: &Span, rows: &[Row<'_>], out: &mut Vec<u8>) {
                 streams[MESSAGES].extend_from_slice(&row.message);
             }
         }
-        let models = Models {
+        let models = Predictor {
             previous: rows[..at].last(),
             same_message: earlier.map(|at| &rows[at]),
             same_kind: kinds[row.kind as usize].replace(row),
@@ -173,7 +173,7 @@ impl Block {
         let span = Span::read(&mut from).filter(|span| span.first <= span.last)?;
         let mut streams: [Vec<u8>; STREAMS] = Default::default();
         for stream in &mut streams {
-            let (length, compressed): (usize, _) = (from.narrow()?, from.bytes()?);
+            let (length, compressed): (usize, _) = (from.number_as()?, from.bytes()?);
             if length > compressed.len() * EXPANSION_MAX {
                 return None;
             }
@@ -194,13 +194,13 @@ impl Block {
         while let Some(mask) = streams[MASKS].array().map(u32::from_le_bytes) {
             let kind = Kind::from_number(mask % (1 << KIND_BITS))?;
             let (same_message, message) = if mask & NEW_MESSAGE == 0 {
-                let earlier = rows.get(rows.len().checked_sub(streams[VALUES].narrow()?)?)?;
+                let earlier = rows.get(rows.len().checked_sub(streams[VALUES].number_as()?)?)?;
                 (Some(earlier), earlier.message)
             } else {
                 (None, streams[MESSAGES].array()?)
             };
             let same_kind = kinds[kind as usize].replace(rows.len()).map(|at| &rows[at]);
-            let models = Models {
+            let models = Predictor {
                 previous: rows.last(),
                 same_message,
                 same_kind,
@@ -224,7 +224,7 @@ impl Block {
                     *text = models.text(field);
                     continue;
                 }
-                let value: usize = streams[VALUES].narrow()?;
+                let value: usize = streams[VALUES].number_as()?;
                 if value.is_multiple_of(2) {
                     *text = streams[text_stream(field)].0.split_off(..value / 2)?;
                     known.push(text);
@@ -239,6 +239,6 @@ impl Block {
             }
             rows.push(row);
         }
-        (Span::of(self.span.first, self.span.last, &rows) == self.span).then_some(rows)
+        (Span::from_rows(self.span.first, self.span.last, &rows) == self.span).then_some(rows)
     }
 }

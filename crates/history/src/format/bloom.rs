@@ -13,7 +13,7 @@ const KEY_BITS: usize = 14;
 /// Bits that a key sets.
 const PROBES: u64 = 7;
 /// Octets at the start of a text that its key depends on; addresses and Message-IDs are seldom longer.
-const KEY_OCTETS: usize = 128;
+const KEY_PREFIX_BYTES: usize = 128;
 
 /// What a key is made of. The numbers seed the stored hashes.
 #[derive(Clone, Copy)]
@@ -38,8 +38,8 @@ fn trim(text: &[u8]) -> &[u8] {
 
 fn hash(text: &[u8], seed: u64) -> u64 {
     let text = trim(text);
-    let mut buffer = [0; KEY_OCTETS];
-    let lower = &mut buffer[..text.len().min(KEY_OCTETS)];
+    let mut buffer = [0; KEY_PREFIX_BYTES];
+    let lower = &mut buffer[..text.len().min(KEY_PREFIX_BYTES)];
     lower.copy_from_slice(&text[..lower.len()]);
     lower.make_ascii_lowercase();
     xxh3_64_with_seed(lower, seed)
@@ -64,10 +64,10 @@ impl Field {
 }
 
 /// The octets and bits of a key in a filter of that length.
-fn probes(key: u64, octets: usize) -> impl Iterator<Item = (usize, u8)> {
+fn probes(key: u64, filter_len: usize) -> impl Iterator<Item = (usize, u8)> {
     (0..PROBES).map(move |probe| {
         let hash = key.wrapping_add(probe.wrapping_mul(key.rotate_left(32)));
-        let bit = ((u128::from(hash) * (8 * octets) as u128) >> 64) as usize;
+        let bit = ((u128::from(hash) * (8 * filter_len) as u128) >> 64) as usize;
         (bit / 8, 1 << (bit % 8))
     })
 }
@@ -101,7 +101,7 @@ pub fn build(rows: &[Row<'_>]) -> Vec<u8> {
 pub struct Keys(Vec<(Field, Vec<u64>)>);
 
 impl Keys {
-    pub fn of(filter: &Filter) -> Self {
+    pub fn from_filter(filter: &Filter) -> Self {
         let text_key = |field: Field, text: &str| {
             let mut row = Row::default();
             row.texts.fill(text.as_bytes());

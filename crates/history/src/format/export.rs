@@ -41,7 +41,7 @@ pub fn decode(shard: u32, bytes: &[u8]) -> Option<Import> {
         return Some(import);
     }
     let mut from = Reader(frame::read(bytes, Tag::Export)?);
-    from.narrow().filter(|sent: &u32| *sent == shard)?;
+    from.number_as().filter(|sent: &u32| *sent == shard)?;
     import.floor = Floor {
         index: from.number()?,
         until_ms: from.number()?,

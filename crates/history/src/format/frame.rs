@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Lets a reader find the next frame after damage. It is not UTF-8, so no text of an event contains it.
 const MARKER: [u8; 3] = [0xff, b'H', b'1'];
-const HEADER_OCTETS: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 /// What a frame holds. The numbers are stored.
 #[derive(Clone, Copy)]
@@ -23,9 +23,9 @@ pub fn write(out: &mut Vec<u8>, tag: Tag, payload: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend(MARKER);
     out.push(tag as u8);
-    out.resize(start + HEADER_OCTETS, 0);
+    out.resize(start + HEADER_BYTES, 0);
     payload(out);
-    let (header, payload) = out[start..].split_at_mut(HEADER_OCTETS);
+    let (header, payload) = out[start..].split_at_mut(HEADER_BYTES);
     header[4..8].copy_from_slice(&(payload.len() as u32).to_le_bytes());
     header[8..].copy_from_slice(&xxh3_64_with_seed(payload, tag as u64).to_le_bytes());
 }
@@ -45,7 +45,7 @@ pub fn scan(mut bytes: &[u8], tag: Tag) -> impl Iterator<Item = &[u8]> {
         loop {
             bytes = &bytes[memchr::memchr(MARKER[0], bytes)?..];
             if let Some(payload) = read(bytes, tag) {
-                bytes = &bytes[HEADER_OCTETS + payload.len()..];
+                bytes = &bytes[HEADER_BYTES + payload.len()..];
                 return Some(payload);
             }
             bytes = &bytes[1..];

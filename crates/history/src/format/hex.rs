@@ -22,7 +22,7 @@ const DIGITS: [u8; 256] = {
 /// Appends the UTF-8 `text` to the two streams.
 pub fn pack(mut text: &[u8], rest: &mut Vec<u8>, digits: &mut Vec<u8>) {
     while let Some(group) = text.first_chunk::<GROUP>() {
-        let [a, b, c, d] = group.map(|octet| DIGITS[usize::from(octet)]);
+        let [a, b, c, d] = group.map(|byte| DIGITS[usize::from(byte)]);
         let alphabets = (a & b & c & d) >> 4;
         let used = if alphabets != 0 {
             rest.push(ALPHABETS[usize::from(alphabets == 2)].0);
@@ -43,8 +43,8 @@ pub fn pack(mut text: &[u8], rest: &mut Vec<u8>, digits: &mut Vec<u8>) {
 /// Restores the text.
 pub fn unpack(rest: &[u8], mut digits: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(rest.len() + 2 * digits.len());
-    for octet in rest {
-        match ALPHABETS.iter().find(|(marker, _)| marker == octet) {
+    for byte in rest {
+        match ALPHABETS.iter().find(|(marker, _)| marker == byte) {
             Some((_, alphabet)) => {
                 for pair in digits.split_off(..GROUP / 2)? {
                     text.extend_from_slice(&[
@@ -53,7 +53,7 @@ pub fn unpack(rest: &[u8], mut digits: &[u8]) -> Option<Vec<u8>> {
                     ]);
                 }
             }
-            None => text.push(*octet),
+            None => text.push(*byte),
         }
     }
     Some(text)

@@ -64,8 +64,8 @@ impl Cells<'_> {
     pub fn each(mut self, mut visit: impl FnMut(usize, Counter, u64) -> Option<()>) -> Option<()> {
         while !self.0.0.is_empty() {
             visit(
-                self.0.narrow()?,
-                Counter(self.0.narrow()?),
+                self.0.number_as()?,
+                Counter(self.0.number_as()?),
                 self.0.number()?,
             )?;
         }

@@ -8,7 +8,7 @@ use super::row::{Row, between};
 use super::span::Span;
 
 /// Octets up to which runs are joined. A reader at the end of a shard decodes one run, and damage to the journal costs one.
-const JOINED_OCTETS_MAX: usize = 32 << 10;
+const JOINED_BYTES_MAX: usize = 32 << 10;
 
 /// All events of consecutive entries.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Run {
 impl Run {
     pub fn new<'a>(first: u64, last: u64, rows: impl IntoIterator<Item = Row<'a>>) -> Self {
         let mut run = Self {
-            span: Span::of(first, last, &[]),
+            span: Span::from_rows(first, last, &[]),
             bytes: Vec::new(),
         };
         run.extend(last, rows);
@@ -53,8 +53,8 @@ impl Run {
     }
 
     /// Whether entries from `first` on should be added to this run.
-    pub fn takes(&self, first: u64) -> bool {
-        self.span.last + 1 == first && self.bytes.len() < JOINED_OCTETS_MAX
+    pub fn can_append(&self, first: u64) -> bool {
+        self.span.last + 1 == first && self.bytes.len() < JOINED_BYTES_MAX
     }
 
     pub fn join(&mut self, next: &Self) {
@@ -72,7 +72,7 @@ impl Run {
     }
 
     /// The memory that it needs.
-    pub fn octets(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.bytes.len()
     }
 
@@ -80,7 +80,7 @@ impl Run {
         let mut from = Reader(&self.bytes);
         std::iter::from_fn(move || {
             let mut row = Row {
-                kind: Kind::from_number(from.narrow()?)?,
+                kind: Kind::from_number(from.number_as()?)?,
                 message: from.array()?,
                 ..Row::default()
             };
@@ -108,7 +108,7 @@ impl Run {
         frame::scan(journal, Tag::Run).filter_map(|payload| {
             let mut from = Reader(payload);
             Some((
-                from.narrow()?,
+                from.number_as()?,
                 Self {
                     span: Span::read(&mut from)?,
                     bytes: from.0.to_vec(),

@@ -22,17 +22,17 @@ const EIO: i32 = 5;
 pub struct Segment {
     pub shard: u32,
     pub span: Span,
-    pub octets: u64,
+    pub size_bytes: u64,
     pub path: PathBuf,
     retired: AtomicBool,
 }
 
 impl Segment {
-    pub fn new(shard: u32, span: Span, octets: u64, path: PathBuf) -> Self {
+    pub fn new(shard: u32, span: Span, size_bytes: u64, path: PathBuf) -> Self {
         Self {
             shard,
             span,
-            octets,
+            size_bytes,
             path,
             retired: AtomicBool::new(false),
         }
@@ -92,8 +92,8 @@ impl Builder {
     /// Copies a segment without decoding its blocks.
     pub fn add_segment(&mut self, segment: &Segment) -> io::Result<()> {
         let file = SegmentFile::open(segment)?;
-        for (span, place) in &file.blocks {
-            file.read(place, Tag::Block, |block| {
+        for (span, range) in &file.blocks {
+            file.read(range, Tag::Block, |block| {
                 frame::write(&mut self.bytes, Tag::Block, |out| {
                     out.extend_from_slice(block)
                 });
@@ -145,7 +145,7 @@ impl Builder {
 /// An open segment, with the places of its frames.
 pub struct SegmentFile {
     file: File,
-    octets: u64,
+    size_bytes: u64,
     pub blocks: Vec<(Span, Range<u64>)>,
     pub filters: Range<u64>,
     pub rollup: Range<u64>,
@@ -153,29 +153,30 @@ pub struct SegmentFile {
 
 impl SegmentFile {
     pub fn open(segment: &Segment) -> io::Result<Self> {
-        let (file, octets) = (File::open(&segment.path)?, segment.octets);
+        let (file, size_bytes) = (File::open(&segment.path)?, segment.size_bytes);
         let mut trailer = [0; 8];
-        file.read_exact_at(&mut trailer, octets.saturating_sub(8))?;
+        file.read_exact_at(&mut trailer, size_bytes.saturating_sub(8))?;
         let directory_at = u64::from_le_bytes(trailer);
         let this = Self {
             file,
-            octets,
+            size_bytes,
             blocks: Vec::new(),
             filters: 0..0,
             rollup: 0..0,
         };
         let mut end = 0;
-        let (rollup_at, blocks) = this.read(&(directory_at..octets), Tag::Directory, |bytes| {
-            let mut from = Reader(bytes);
-            let rollup_at = from.number()?;
-            let blocks = from.list(|from| {
-                let (span, start) = (Span::read(from)?, end);
-                end = from.number()?;
-                Some((span, start..end))
+        let (rollup_at, blocks) =
+            this.read(&(directory_at..size_bytes), Tag::Directory, |bytes| {
+                let mut from = Reader(bytes);
+                let rollup_at = from.number()?;
+                let blocks = from.list(|from| {
+                    let (span, start) = (Span::read(from)?, end);
+                    end = from.number()?;
+                    Some((span, start..end))
+                })?;
+                let span = blocks.iter().map(|(span, _)| *span).reduce(Span::join)?;
+                (span == segment.span).then_some((rollup_at, blocks))
             })?;
-            let span = blocks.iter().map(|(span, _)| *span).reduce(Span::join)?;
-            (span == segment.span).then_some((rollup_at, blocks))
-        })?;
         Ok(Self {
             blocks,
             filters: end..rollup_at,
@@ -187,15 +188,15 @@ impl SegmentFile {
     /// Reads one frame, verifies it and decodes its payload.
     pub fn read<T>(
         &self,
-        place: &Range<u64>,
+        range: &Range<u64>,
         tag: Tag,
         decode: impl FnOnce(&[u8]) -> Option<T>,
     ) -> io::Result<T> {
-        if place.is_empty() || place.end > self.octets {
+        if range.is_empty() || range.end > self.size_bytes {
             return Err(damaged());
         }
-        let mut bytes = vec![0; (place.end - place.start) as usize];
-        self.file.read_exact_at(&mut bytes, place.start)?;
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        self.file.read_exact_at(&mut bytes, range.start)?;
         frame::read(&bytes, tag)
             .and_then(decode)
             .ok_or_else(damaged)

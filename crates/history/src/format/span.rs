@@ -19,7 +19,7 @@ pub struct Span {
 }
 
 impl Span {
-    pub fn of(first: u64, last: u64, rows: &[Row<'_>]) -> Self {
+    pub fn from_rows(first: u64, last: u64, rows: &[Row<'_>]) -> Self {
         let mut span = Self {
             first,
             last,
@@ -62,7 +62,7 @@ impl Span {
     }
 
     /// Whether it may have events in that time; an `until_ms` of 0 is open.
-    pub fn touches(&self, since_ms: u64, until_ms: u64) -> bool {
+    pub fn overlaps_time(&self, since_ms: u64, until_ms: u64) -> bool {
         self.events > 0 && self.until_ms >= since_ms && (until_ms == 0 || self.since_ms <= until_ms)
     }
 

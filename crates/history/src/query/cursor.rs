@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use events::varint::put_bytes;
 use events::{Event, EventId, Filter};
 
-use super::source::{Failure, sources};
+use super::source::{QueryError, sources};
 use crate::format::bloom::Keys;
 use crate::format::export::{self, Floor};
 use crate::format::rollup::DAY_MS;
@@ -17,7 +17,7 @@ use crate::types::{Export, Page};
 /// Events that one read decodes before it returns what it has, which keeps it to about a tenth of a second.
 const READ_EVENTS_MAX: u64 = 256 << 10;
 /// Octets after which an export ends with the current block, well below the limit of a gRPC message.
-const EXPORT_OCTETS: usize = 1 << 20;
+const EXPORT_BYTES: usize = 1 << 20;
 /// Events after which it ends too, because the importer holds them uncompressed.
 const EXPORT_EVENTS: usize = 16 << 10;
 
@@ -25,7 +25,12 @@ fn missing(shard: &Shard) -> impl Iterator<Item = Gap> {
     shard.expired().into_iter().chain(shard.gaps())
 }
 
-pub fn read(shard: &Shard, after: EventId, filter: &Filter, limit: usize) -> Result<Page, Failure> {
+pub fn read(
+    shard: &Shard,
+    after: EventId,
+    filter: &Filter,
+    limit: usize,
+) -> Result<Page, QueryError> {
     let (mut events, mut next) = scan(shard, after, filter, limit)?;
     let unread = after
         .index
@@ -53,10 +58,10 @@ fn scan(
     after: EventId,
     filter: &Filter,
     limit: usize,
-) -> Result<(Vec<Event>, EventId), Failure> {
-    let keys = Keys::of(filter);
+) -> Result<(Vec<Event>, EventId), QueryError> {
+    let keys = Keys::from_filter(filter);
     let wanted = |span: &Span| {
-        shard.after(span.last) > after && span.touches(filter.since_ms, filter.until_ms)
+        shard.after(span.last) > after && span.overlaps_time(filter.since_ms, filter.until_ms)
     };
     let (mut events, mut decoded) = (Vec::new(), 0);
     for (_, source) in sources(shard).filter(|(span, _)| wanted(span)) {
@@ -94,7 +99,7 @@ fn before(shard: &Shard, id: EventId) -> EventId {
     }
 }
 
-pub fn seek(shard: &Shard, time_ms: u64) -> Result<EventId, Failure> {
+pub fn seek(shard: &Shard, time_ms: u64) -> Result<EventId, QueryError> {
     let filter = Filter {
         since_ms: time_ms,
         ..Filter::default()
@@ -105,7 +110,7 @@ pub fn seek(shard: &Shard, time_ms: u64) -> Result<EventId, Failure> {
     Ok(gap.map_or(stored, |gap| stored.min(shard.after(gap.first - 1))))
 }
 
-pub fn export(shard: &Shard, entries: &RangeInclusive<u64>) -> Result<Export, Failure> {
+pub fn export(shard: &Shard, entries: &RangeInclusive<u64>) -> Result<Export, QueryError> {
     let (mut blocks, mut events, mut next_index) = (Vec::new(), 0, None);
     let mut since_ms = u64::MAX;
     'sources: for (_, source) in sources(shard).filter(|(span, _)| span.overlap(entries).is_some())
@@ -117,13 +122,13 @@ pub fn export(shard: &Shard, entries: &RangeInclusive<u64>) -> Result<Export, Fa
             since_ms = since_ms.min(span.since_ms);
             // The importer writes one segment, which expires as a whole.
             let too_long = events > 0 && span.until_ms.saturating_sub(since_ms) > DAY_MS;
-            if too_long || blocks.len() >= EXPORT_OCTETS || events >= EXPORT_EVENTS {
+            if too_long || blocks.len() >= EXPORT_BYTES || events >= EXPORT_EVENTS {
                 next_index = Some(first);
                 break 'sources;
             }
             place.with_rows(|rows| {
                 let (rows, mut encoded) = (row::between(rows, first, last), Vec::new());
-                block::encode(&Span::of(first, last, rows), rows, &mut encoded);
+                block::encode(&Span::from_rows(first, last, rows), rows, &mut encoded);
                 put_bytes(&mut blocks, &encoded);
                 events += rows.len();
             })?;

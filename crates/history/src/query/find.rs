@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use events::{Event, EventId, Filter};
 
-use super::source::{Failure, sources};
+use super::source::{QueryError, sources};
 use crate::format::bloom::Keys;
 use crate::format::span::Span;
 use crate::shard::Shard;
@@ -29,7 +29,7 @@ impl Newest<'_> {
     }
 
     fn wants(&self, span: &Span) -> bool {
-        self.limit > 0 && span.touches(self.since_ms(), self.filter.until_ms)
+        self.limit > 0 && span.overlaps_time(self.since_ms(), self.filter.until_ms)
     }
 
     fn offer(&mut self, event: Event) {
@@ -42,8 +42,12 @@ impl Newest<'_> {
     }
 }
 
-pub fn find(shards: &[Arc<Shard>], filter: &Filter, limit: usize) -> Result<Vec<Event>, Failure> {
-    let keys = Keys::of(filter);
+pub fn find(
+    shards: &[Arc<Shard>],
+    filter: &Filter,
+    limit: usize,
+) -> Result<Vec<Event>, QueryError> {
+    let keys = Keys::from_filter(filter);
     let mut newest = Newest {
         events: BTreeMap::new(),
         filter,

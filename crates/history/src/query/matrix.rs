@@ -49,7 +49,7 @@ impl Matrix {
         let carried = self
             .carried
             .get(&row)
-            .map_or(0, |counts| counts.of(Kind::Accepted));
+            .map_or(0, |counts| counts.by_kind(Kind::Accepted));
         carried + u64::from(self.small[row][Kind::Accepted as usize])
     }
 

@@ -9,4 +9,4 @@ mod source;
 pub use cursor::{export, read, seek};
 pub use find::find;
 pub use report::report;
-pub use source::Failure;
+pub use source::QueryError;

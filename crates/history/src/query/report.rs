@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 
-use events::{Counter, Dimension, Part, ReportQuery, Table};
+use events::{Counter, Dimension, DomainPartition, ReportQuery, Table};
 use foldhash::fast::RandomState;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::matrix::Matrix;
-use super::source::{Failure, failure};
+use super::source::{QueryError, failure};
 use crate::format::frame::Tag;
 use crate::format::rollup::{self, HOUR_MS, Label, Rollup, in_order, intern};
 use crate::format::segment::{SegmentFile, damaged};
@@ -21,9 +21,9 @@ use crate::types::{Error, REPORT_ROWS_MAX};
 /// Tenant, class and hour of a row, as far as the report is grouped by them.
 type Group = (Vec<u8>, Vec<u8>, u64);
 
-struct Sum<'a> {
+struct ReportAggregator<'a> {
     query: &'a ReportQuery,
-    part: Part,
+    part: DomainPartition,
     hours: Range<u64>,
     groups: HashMap<Group, u32, RandomState>,
     /// The position of each row, by group and 128-bit hash of the domain. Comparing names would cost another cache miss.
@@ -32,7 +32,7 @@ struct Sum<'a> {
     counts: Matrix,
 }
 
-fn admits(wanted: Option<&str>, value: &[u8]) -> bool {
+fn matches_filter(wanted: Option<&str>, value: &[u8]) -> bool {
     wanted.is_none_or(|wanted| wanted.as_bytes().eq_ignore_ascii_case(value))
 }
 
@@ -41,7 +41,7 @@ fn format_hour(hour: u64, format: &str) -> String {
     time.strftime(format).to_string()
 }
 
-impl Sum<'_> {
+impl ReportAggregator<'_> {
     /// `None` if the report leaves this label out.
     fn group(&mut self, label: &Label<'_>) -> Option<u32> {
         let ReportQuery {
@@ -51,7 +51,7 @@ impl Sum<'_> {
         let wanted = tenant
             .as_ref()
             .is_none_or(|tenant| tenant.as_bytes() == label.tenant)
-            && admits(class.as_deref(), label.class);
+            && matches_filter(class.as_deref(), label.class);
         (wanted && self.hours.contains(&label.hour)).then(|| {
             let text = |dimension, text: &[u8]| {
                 if by.contains(&dimension) {
@@ -95,7 +95,7 @@ impl Sum<'_> {
         let mut additions: Vec<(u32, Counter, u64)> = Vec::with_capacity(bytes.len() / 4);
         rollup.domains(|domain, cells| {
             let hash = xxh3_128(domain);
-            if !self.part.contains(hash as u64) || !admits(wanted, domain) {
+            if !self.part.contains(hash as u64) || !matches_filter(wanted, domain) {
                 return Some(());
             }
             let (hash, domain) = if by_domain {
@@ -136,11 +136,11 @@ impl Sum<'_> {
         at
     }
 
-    fn add_shard(&mut self, shard: &Shard, since_ms: u64, until_ms: u64) -> Result<(), Failure> {
+    fn add_shard(&mut self, shard: &Shard, since_ms: u64, until_ms: u64) -> Result<(), QueryError> {
         for segment in shard
             .segments
             .iter()
-            .filter(|segment| segment.span.touches(since_ms, until_ms))
+            .filter(|segment| segment.span.overlaps_time(since_ms, until_ms))
         {
             let file = SegmentFile::open(segment).map_err(failure(segment))?;
             file.read(&file.rollup, Tag::Rollup, |bytes| self.add(bytes))
@@ -154,7 +154,7 @@ impl Sum<'_> {
             .flat_map(|run| run.rows())
             .for_each(|row| tail.add_row(&row));
         self.add(&tail.encode())
-            .ok_or_else(|| Failure::Other(damaged().into()))?;
+            .ok_or_else(|| QueryError::Other(damaged().into()))?;
         self.check_size()
     }
 
@@ -169,9 +169,9 @@ impl Sum<'_> {
         }
     }
 
-    fn check_size(&self) -> Result<(), Failure> {
+    fn check_size(&self) -> Result<(), QueryError> {
         if self.keys.len() > REPORT_ROWS_MAX {
-            return Err(Failure::Other(Error::TooManyRows));
+            return Err(QueryError::Other(Error::TooManyRows));
         }
         Ok(())
     }
@@ -211,8 +211,8 @@ impl Sum<'_> {
 /// no more than two.
 fn sum_in_halves<'a>(
     shards: &[Arc<Shard>],
-    sum: impl Fn(&[Arc<Shard>]) -> Result<Sum<'a>, Failure> + Sync,
-) -> Result<Sum<'a>, Failure> {
+    sum: impl Fn(&[Arc<Shard>]) -> Result<ReportAggregator<'a>, QueryError> + Sync,
+) -> Result<ReportAggregator<'a>, QueryError> {
     if shards.len() < 2 {
         return sum(shards);
     }
@@ -230,7 +230,11 @@ fn sum_in_halves<'a>(
     })
 }
 
-pub fn report(shards: &[Arc<Shard>], query: &ReportQuery, part: Part) -> Result<Table, Failure> {
+pub fn report(
+    shards: &[Arc<Shard>],
+    query: &ReportQuery,
+    part: DomainPartition,
+) -> Result<Table, QueryError> {
     let end = if query.until_ms == 0 {
         u64::MAX
     } else {
@@ -244,7 +248,7 @@ pub fn report(shards: &[Arc<Shard>], query: &ReportQuery, part: Part) -> Result<
         ..Table::default()
     };
     let sum = sum_in_halves(shards, |half| {
-        let mut sum = Sum {
+        let mut sum = ReportAggregator {
             query,
             part,
             hours: hours.clone(),

@@ -18,19 +18,19 @@ use crate::shard::Shard;
 use crate::types::Error;
 
 /// Why a query stopped.
-pub enum Failure {
+pub enum QueryError {
     /// The query can run again once this segment is repaired.
     Damaged(Arc<Segment>),
     Other(Error),
 }
 
 /// Classifies the errors of reading a segment.
-pub fn failure(segment: &Arc<Segment>) -> impl Fn(io::Error) -> Failure {
+pub fn failure(segment: &Arc<Segment>) -> impl Fn(io::Error) -> QueryError {
     |error| {
         if is_damage(&error) {
-            Failure::Damaged(segment.clone())
+            QueryError::Damaged(segment.clone())
         } else {
-            Failure::Other(error.into())
+            QueryError::Other(error.into())
         }
     }
 }
@@ -41,7 +41,7 @@ pub enum Source<'a> {
 }
 
 /// Where the rows of a block are.
-pub enum Place<'a> {
+pub enum BlockLocation<'a> {
     File(&'a Arc<Segment>, Rc<SegmentFile>, Range<u64>),
     Memory(&'a Run),
 }
@@ -57,9 +57,9 @@ pub fn sources(shard: &Shard) -> impl Iterator<Item = (Span, Source<'_>)> {
 
 impl<'a> Source<'a> {
     /// The blocks that may have the keys, in order.
-    pub fn blocks(&self, keys: &Keys) -> Result<Vec<(Span, Place<'a>)>, Failure> {
+    pub fn blocks(&self, keys: &Keys) -> Result<Vec<(Span, BlockLocation<'a>)>, QueryError> {
         let segment = match *self {
-            Self::Tail(run) => return Ok(vec![(run.span, Place::Memory(run))]),
+            Self::Tail(run) => return Ok(vec![(run.span, BlockLocation::Memory(run))]),
             Self::Segment(segment) => segment,
         };
         let file = Rc::new(SegmentFile::open(segment).map_err(failure(segment))?);
@@ -78,13 +78,18 @@ impl<'a> Source<'a> {
         };
         let blocks = file.blocks.iter().zip(wanted).filter(|(_, wanted)| *wanted);
         Ok(blocks
-            .map(|((span, place), _)| (*span, Place::File(segment, file.clone(), place.clone())))
+            .map(|((span, place), _)| {
+                (
+                    *span,
+                    BlockLocation::File(segment, file.clone(), place.clone()),
+                )
+            })
             .collect())
     }
 }
 
-impl Place<'_> {
-    pub fn with_rows<T>(&self, visit: impl FnOnce(&[Row<'_>]) -> T) -> Result<T, Failure> {
+impl BlockLocation<'_> {
+    pub fn with_rows<T>(&self, visit: impl FnOnce(&[Row<'_>]) -> T) -> Result<T, QueryError> {
         match self {
             Self::Memory(run) => Ok(visit(&run.rows().collect::<Vec<_>>())),
             Self::File(segment, file, place) => {

@@ -10,7 +10,7 @@ use crate::format::span::Span;
 use crate::format::{rollup, segment};
 
 #[test]
-fn codecs_round_trip_and_survive_damage_that_no_checksum_caught() {
+fn codecs_round_trip_and_tolerate_corrupt_input() {
     for seed in 0..40 {
         println!("seed {seed}");
         let (rng, log) = (
@@ -25,7 +25,7 @@ fn codecs_round_trip_and_survive_damage_that_no_checksum_caught() {
         );
         let (mut packed, mut journal, mut sum) =
             (Vec::new(), Vec::new(), rollup::Builder::default());
-        block::encode(&Span::of(1, log.last, &rows), &rows, &mut packed);
+        block::encode(&Span::from_rows(1, log.last, &rows), &rows, &mut packed);
         assert_eq!(Block::decode(&packed).unwrap().rows().unwrap(), rows);
         Run::new(1, log.last, rows.clone()).write(0, &mut journal);
         assert_eq!(Run::scan(&journal).count(), 1);
@@ -60,7 +60,7 @@ fn codecs_round_trip_and_survive_damage_that_no_checksum_caught() {
 
 /// A change of this digest makes stored files unreadable, unless only the LZ4 compressor changed.
 #[test]
-fn format_1_stays_as_it_is() {
+fn format_1_is_stable() {
     let event = Event {
         id: EventId {
             shard: 1,

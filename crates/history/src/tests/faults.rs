@@ -7,7 +7,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::*;
 use crate::Retention;
-use crate::inbox::BUFFER_OCTETS_MAX;
+use crate::inbox::BUFFER_BYTES_MAX;
 
 /// A store with the entries `first..=last`.
 fn filled(log: &Log, first: u64, last: u64) -> (TempDir, Store) {
@@ -68,7 +68,7 @@ fn damage_becomes_a_gap_that_a_peer_fills() {
 }
 
 #[test]
-fn a_flipped_bit_costs_one_block_at_most() {
+fn flipped_bit_loses_at_most_one_block() {
     let log = Log::new(2, 0, 2_000);
     let (directory, store) = filled(&log, 1, log.last);
     for in_block in [false, true] {
@@ -133,7 +133,7 @@ fn failed_writes_become_a_gap_and_the_store_recovers() {
 #[test]
 fn a_stalled_writer_blocks_no_append() {
     let mut log = Log::new(5, 0, 400);
-    let large: Arc<str> = "x".repeat(BUFFER_OCTETS_MAX / 500).into();
+    let large: Arc<str> = "x".repeat(BUFFER_BYTES_MAX / 500).into();
     log.events
         .iter_mut()
         .for_each(|event| event.node = large.clone());
@@ -156,14 +156,17 @@ fn a_stalled_writer_blocks_no_append() {
 }
 
 #[test]
-fn retention_goes_by_the_given_time_and_past_events_from_the_future() {
+fn retention_uses_given_time_and_tolerates_future_events() {
     let mut log = Log::new(6, 0, 9_000);
     log.events[0].time_ms += 30 * DAY_MS;
     let (_directory, store) = filled(&log, 1, log.last);
     let kept = |time_ms, days| {
         store.set_retention_time(time_ms);
         let octets = u64::MAX;
-        store.set_retention(Retention { days, octets });
+        store.set_retention(Retention {
+            days,
+            max_bytes: octets,
+        });
         // The second sync waits for the deletion that follows the first.
         assert!(store.sync(TIMEOUT) && store.sync(TIMEOUT));
         store.statistics().events
@@ -179,11 +182,11 @@ fn retention_removes_the_oldest_events_and_tells_cursors() {
     for retention in [
         Retention {
             days: 2,
-            octets: u64::MAX,
+            max_bytes: u64::MAX,
         },
         Retention {
             days: 30,
-            octets: 1 << 20,
+            max_bytes: 1 << 20,
         },
     ] {
         let (directory, store) = filled(&log, 1, log.last);
@@ -211,7 +214,7 @@ fn retention_removes_the_oldest_events_and_tells_cursors() {
             .iter()
             .map(|path| path.metadata().unwrap().len())
             .sum();
-        assert!(octets <= retention.octets);
+        assert!(octets <= retention.max_bytes);
         assert_eq!(store.gaps(0), []);
         let expired = log.check(&store);
         assert_eq!(expired.len(), 1);
@@ -231,7 +234,7 @@ fn removing_a_shard_or_turning_history_off_leaves_nothing() {
         |store| {
             store.set_retention(Retention {
                 days: 0,
-                octets: u64::MAX,
+                max_bytes: u64::MAX,
             })
         },
     ];
@@ -241,7 +244,7 @@ fn removing_a_shard_or_turning_history_off_leaves_nothing() {
         remove(&store);
         let store = reopen(store, &directory);
         assert!(store.shards().is_empty());
-        assert_eq!(store.statistics().octets, 0);
+        assert_eq!(store.statistics().disk_bytes, 0);
     }
 }
 

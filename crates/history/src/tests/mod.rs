@@ -220,7 +220,9 @@ fn check_report(store: &Store, shards: &[u32], events: &[Event], query: &ReportQ
         }
     }
     let mut rows: Vec<_> = rows.into_iter().collect();
-    rows.sort_by_key(|(_, counts)| std::cmp::Reverse((counts.of(Kind::Accepted), counts.events())));
+    rows.sort_by_key(|(_, counts)| {
+        std::cmp::Reverse((counts.by_kind(Kind::Accepted), counts.events()))
+    });
     if query.top > 0 {
         rows.truncate(query.top);
     }
@@ -229,7 +231,7 @@ fn check_report(store: &Store, shards: &[u32], events: &[Event], query: &ReportQ
     assert!(
         kinds
             .into_iter()
-            .all(|(kind, count)| table.total.of(kind) == count)
+            .all(|(kind, count)| table.total.by_kind(kind) == count)
     );
 }
 

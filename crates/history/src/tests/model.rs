@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use events::{Part, Table};
+use events::{DomainPartition, Table};
 use tempfile::{TempDir, tempdir};
 
 use super::*;
@@ -28,7 +28,7 @@ fn check_queries(rng: &mut StdRng, store: &Store, logs: &[Log]) {
         let like = &all[rng.random_range(0..all.len())];
         let mut some = |text: &str| rng.random_bool(0.25).then(|| text.to_owned());
         let filter = Filter {
-            message_id: some(&events::bare(&like.message_id).to_ascii_uppercase()),
+            message_id: some(&events::trim_angle_brackets(&like.message_id).to_ascii_uppercase()),
             recipient: some(&format!(" <{}>", like.recipient.to_ascii_lowercase()))
                 .or(some("@a.EXAMPLE")),
             sender: some(&format!("<{}>", like.sender)).or(some("@blog.example")),
@@ -85,7 +85,7 @@ fn check_queries(rng: &mut StdRng, store: &Store, logs: &[Log]) {
         };
         check_report(store, &[0, 1], &all, &query);
         let mut merged = Table::default();
-        for part in Part::default().split().unwrap() {
+        for part in DomainPartition::default().split().unwrap() {
             for shard in [0, 1] {
                 let table = store
                     .report_part(
@@ -122,7 +122,7 @@ fn crashes_and_replays_lose_nothing_and_count_nothing_twice() {
                 // Small tails, many merges and frequent rewrites of the journal.
                 store.set_retention(Retention {
                     days: 30,
-                    octets: 6 << 20,
+                    max_bytes: 6 << 20,
                 });
             }
             let first = synced + 1 - rng.random_range(0..=synced.min(200));
@@ -193,7 +193,7 @@ fn the_top_of_more_domains_than_fit_in_memory_is_exact() {
 }
 
 #[test]
-fn a_listener_hears_when_events_follow_the_end() {
+fn listener_is_notified_of_new_events() {
     let (directory, log) = (tempdir().unwrap(), Log::new(0, 5, 20));
     let store = Store::open(directory.path()).unwrap();
     log.append(&store, 1, 13);

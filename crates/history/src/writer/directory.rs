@@ -19,7 +19,7 @@ const FLOOR: &str = "floor1";
 /// Every file has this name until it is complete and durable.
 const TEMPORARY: &str = "temporary";
 /// Octets that are given up around an unreadable sector.
-const SALVAGE_OCTETS: usize = 64 << 10;
+const SALVAGE_CHUNK_BYTES: usize = 64 << 10;
 
 pub struct Directory {
     pub path: PathBuf,
@@ -41,8 +41,8 @@ pub fn salvage(path: &Path) -> io::Result<Vec<u8>> {
         other => other?,
     };
     let mut bytes = vec![0; file.metadata()?.len() as usize];
-    for (number, chunk) in bytes.chunks_mut(SALVAGE_OCTETS).enumerate() {
-        match file.read_exact_at(chunk, (number * SALVAGE_OCTETS) as u64) {
+    for (number, chunk) in bytes.chunks_mut(SALVAGE_CHUNK_BYTES).enumerate() {
+        match file.read_exact_at(chunk, (number * SALVAGE_CHUNK_BYTES) as u64) {
             Err(error) if !is_damage(&error) => return Err(error),
             _ => {}
         }
@@ -75,8 +75,8 @@ impl Directory {
                 && let Some(span) = Span::from_numbers(span)
             {
                 this.serial = this.serial.max(serial);
-                let octets = path.metadata().map_or(0, |metadata| metadata.len());
-                segments.push((Segment::new(shard, span, octets, path), serial));
+                let size_bytes = path.metadata().map_or(0, |metadata| metadata.len());
+                segments.push((Segment::new(shard, span, size_bytes, path), serial));
             }
         }
         // Of overlapping segments the wider one wins, and then the newer one.

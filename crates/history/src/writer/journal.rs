@@ -16,7 +16,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 }
 pub struct Journal {
     /// `None` until the next rewrite. After a failed write or fsync a file's contents are unknown, so it is never used again.
     file: Option<File>,
-    pub octets: u64,
+    pub size_bytes: u64,
     unsynced: bool,
     failed: Option<Instant>,
 }
@@ -24,7 +24,7 @@ pub struct Journal {
 impl Journal {
     pub fn append(&mut self, records: &[u8]) {
         if let Some(file) = self.file.as_mut().filter(|_| !records.is_empty()) {
-            self.octets += records.len() as u64;
+            self.size_bytes += records.len() as u64;
             self.unsynced = true;
             if let Err(error) = file.write_all(records) {
                 self.fail(&error);
@@ -67,7 +67,7 @@ impl Journal {
                 }
                 *self = Self {
                     file: Some(file),
-                    octets: records.len() as u64,
+                    size_bytes: records.len() as u64,
                     unsynced: false,
                     failed: None,
                 };

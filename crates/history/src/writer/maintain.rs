@@ -12,7 +12,7 @@ use crate::shard::now_ms;
 use crate::shared::lock;
 
 /// Octets that a merge aims at. Larger segments make reports faster, but a merge is done in memory and delays syncs.
-const MERGED_OCTETS: u64 = 8 << 20;
+const MERGE_TARGET_BYTES: u64 = 8 << 20;
 /// Segments in one merge at most, which bounds its duration.
 const MERGED_SEGMENTS_MAX: usize = 64;
 /// Time that a merged segment covers at most. Files are deleted whole, so events stay on disk this long after they expired.
@@ -22,18 +22,18 @@ const TAIL_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// The first group of small consecutive segments that is large enough or cannot grow any more.
 fn mergeable(mut segments: &[Arc<Segment>], target: u64) -> Option<&[Arc<Segment>]> {
-    let is_small = |segment: &Segment| segment.octets < target / 2;
+    let is_small = |segment: &Segment| segment.size_bytes < target / 2;
     loop {
         let first = segments.first()?;
-        let (mut span, mut octets, mut count) = (first.span, first.octets, 1);
-        while is_small(first) && octets < target && count < MERGED_SEGMENTS_MAX {
+        let (mut span, mut bytes, mut count) = (first.span, first.size_bytes, 1);
+        while is_small(first) && bytes < target && count < MERGED_SEGMENTS_MAX {
             let next = segments.get(count)?;
             let joined = span.join(next.span);
             let too_long = joined.until_ms.saturating_sub(joined.since_ms) > MERGED_MS_MAX;
             if too_long || !is_small(next) || !span.precedes(&next.span) {
                 break;
             }
-            (span, octets, count) = (joined, octets + next.octets, count + 1);
+            (span, bytes, count) = (joined, bytes + next.size_bytes, count + 1);
         }
         if count > 1 {
             return Some(&segments[..count]);
@@ -70,19 +70,22 @@ impl Writer {
     pub(super) fn expire(&mut self) {
         let cutoff_ms = self.shared.cutoff_ms();
         let future_ms = now_ms() + HOUR_MS;
-        let budget = self.retention.octets.saturating_sub(self.journal_limit());
+        let budget = self
+            .retention
+            .max_bytes
+            .saturating_sub(self.journal_limit());
         loop {
             let shards = self.shared.all();
-            let octets: u64 = shards
+            let bytes: u64 = shards
                 .iter()
                 .flat_map(|shard| &shard.segments)
-                .map(|segment| segment.octets)
+                .map(|segment| segment.size_bytes)
                 .sum();
             let firsts = shards
                 .iter()
                 .filter_map(|shard| first_with_time(&shard.segments, future_ms));
             match firsts.min_by_key(|(_, until_ms)| *until_ms) {
-                Some((oldest, until_ms)) if octets > budget || until_ms < cutoff_ms => {
+                Some((oldest, until_ms)) if bytes > budget || until_ms < cutoff_ms => {
                     let index = oldest.span.last;
                     self.raise_floor(oldest.shard, Floor { index, until_ms });
                 }
@@ -109,7 +112,7 @@ impl Writer {
     pub(super) fn merge_one(&mut self) {
         // Retention by size should take only a small part of a shard's history at a time.
         let shards = lock(&self.shared.shards).len().max(1) as u64;
-        let target = (self.retention.octets / shards / 8).min(MERGED_OCTETS);
+        let target = (self.retention.max_bytes / shards / 8).min(MERGE_TARGET_BYTES);
         while let Some(number) = self.grown.pop_first() {
             let shard = self.shared.shard(number);
             if let Some(group) = mergeable(&shard.segments, target) {

@@ -20,11 +20,11 @@ use crate::shared::{Shared, lock};
 use crate::types::Retention;
 
 /// Octets at which a tail becomes a segment: about 4,000 events, which share two fsyncs.
-const TAIL_OCTETS_MAX: usize = 1 << 20;
+const TAIL_BYTES_MAX: usize = 1 << 20;
 /// Octets at which the journal is rewritten. A start reads all of it. The tails together get a third of this.
-const JOURNAL_OCTETS_MAX: u64 = 48 << 20;
+const JOURNAL_BYTES_MAX: u64 = 48 << 20;
 /// The same with the smallest retention, so that rewrites stay rare.
-const JOURNAL_OCTETS_MIN: u64 = 96 << 10;
+const JOURNAL_BYTES_MIN: u64 = 96 << 10;
 /// How often an idle store looks for expired events.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -51,8 +51,8 @@ impl Writer {
             rewritten: Instant::now(),
         };
         let records = salvage(&path.join(JOURNAL))?;
-        this.journal.octets = records.len() as u64;
-        lock(&this.shared.counters).octets = this.journal.octets;
+        this.journal.size_bytes = records.len() as u64;
+        lock(&this.shared.counters).disk_bytes = this.journal.size_bytes;
         for (shard, run) in Run::scan(&records) {
             if let Some(run) = this.unseen(shard, run) {
                 this.push(shard, run);
@@ -70,7 +70,7 @@ impl Writer {
             };
             let batch = self.shared.inbox.take(timeout);
             let stop = batch.jobs.iter().any(|job| matches!(job, Job::Stop));
-            self.turn(batch);
+            self.process_batch(batch);
             if stop {
                 return;
             }
@@ -78,7 +78,7 @@ impl Writer {
         }
     }
 
-    fn turn(&mut self, Batch { runs, jobs, .. }: Batch) {
+    fn process_batch(&mut self, Batch { runs, jobs, .. }: Batch) {
         let retention = *lock(&self.shared.retention);
         let limits_changed = std::mem::replace(&mut self.retention, retention) != retention;
         // The inbox has dropped the runs that came before a removal.
@@ -116,14 +116,14 @@ impl Writer {
         for listener in lock(&self.shared.listeners).iter() {
             changed.iter().copied().for_each(listener);
         }
-        if self.journal.octets > self.journal_limit() {
+        if self.journal.size_bytes > self.journal_limit() {
             self.journal.close();
         }
         if self.journal.needs_rewrite() {
             self.journal.rewrite(&self.directory, &self.shared.all());
             self.rewritten = Instant::now();
         }
-        lock(&self.shared.counters).octets = self.journal.octets;
+        lock(&self.shared.counters).disk_bytes = self.journal.size_bytes;
         for job in jobs {
             // A caller that timed out no longer listens.
             match job {
@@ -138,13 +138,13 @@ impl Writer {
     }
 
     fn journal_limit(&self) -> u64 {
-        (self.retention.octets / 8).clamp(JOURNAL_OCTETS_MIN, JOURNAL_OCTETS_MAX)
+        (self.retention.max_bytes / 8).clamp(JOURNAL_BYTES_MIN, JOURNAL_BYTES_MAX)
     }
 
     /// Returns the shards that have new events or gaps.
     fn append(&mut self, runs: BTreeMap<u32, Vec<Run>>) -> BTreeSet<u32> {
         let mut changed = BTreeSet::new();
-        let mut records = Vec::with_capacity(runs.values().flatten().map(Run::octets).sum());
+        let mut records = Vec::with_capacity(runs.values().flatten().map(Run::memory_bytes).sum());
         for (shard, runs) in runs {
             // A power cut can tear the journal's unsynced end. The log is applied again from before that point.
             let last = self.shared.shard(shard).last;
@@ -167,7 +167,7 @@ impl Writer {
                         "the history has a gap because the disk did not keep up"
                     );
                     self.shared.update(shard, |shard| {
-                        shard.explain(next..=last, "the disk did not keep up")
+                        shard.record_gap_cause(next..=last, "the disk did not keep up")
                     });
                 }
                 if run.span.events > 0 || run.span.first > next {
@@ -188,12 +188,12 @@ impl Writer {
             .shared
             .all()
             .iter()
-            .map(|shard| (shard.tail_octets() as u64, shard.number))
+            .map(|shard| (shard.tail_bytes() as u64, shard.number))
             .collect();
         tails.sort_unstable();
         let mut kept = 0;
-        for (octets, shard) in tails {
-            kept += octets;
+        for (bytes, shard) in tails {
+            kept += bytes;
             if kept > self.journal_limit() / 3 {
                 self.seal(shard);
             }
@@ -217,7 +217,7 @@ impl Writer {
             self.seal(shard);
         }
         self.shared.update(shard, |shard| shard.push(run));
-        if self.shared.shard(shard).tail_octets() >= TAIL_OCTETS_MAX {
+        if self.shared.shard(shard).tail_bytes() >= TAIL_BYTES_MAX {
             self.seal(shard);
         }
     }
@@ -237,7 +237,9 @@ impl Writer {
             shard.tail.clear();
             match written {
                 Ok(segment) => shard.replace(&[], [segment]),
-                Err(_) => shard.explain(span.first..=span.last, "the disk was full or failed"),
+                Err(_) => {
+                    shard.record_gap_cause(span.first..=span.last, "the disk was full or failed")
+                }
             }
         });
     }

@@ -49,7 +49,7 @@ impl Writer {
         lock(&self.shared.counters).lost_to_damage += lost;
         self.shared.update(shard, |shard| {
             shard.replace(std::slice::from_ref(&segment), saved);
-            shard.explain(span.first..=span.last, "a file was damaged");
+            shard.record_gap_cause(span.first..=span.last, "a file was damaged");
         });
         Ok(())
     }

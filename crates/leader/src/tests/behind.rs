@@ -1,20 +1,20 @@
 //! A leader that was replaced, and does not know it yet: others know of entries that its rows lack.
 
-use queue::{LeaseSessionId, SettleItem, Token};
+use queue::{LeaseSessionId, LeaseToken, SettleItem};
 
 use super::*;
 
 /// It said "over": a message that was delivered stayed in the queue, and was delivered again.
 #[test]
-fn what_became_of_a_grant_that_the_rows_lack_is_left_to_the_log() {
-    let mut world = World::new();
+fn settle_of_unknown_grant_goes_through_the_log() {
+    let mut world = LeaderHarness::new();
     let item = ItemId {
         message: Ulid::from_parts(WALL, 1 << 8),
         number: 0,
     };
     let settle = SettleItem {
         item,
-        token: Token(50),
+        token: LeaseToken(50),
         session: LeaseSessionId(40),
         release: false,
         results: Vec::new(),
@@ -36,19 +36,19 @@ fn what_became_of_a_grant_that_the_rows_lack_is_left_to_the_log() {
 
 #[test]
 fn a_later_lease_session_or_grant_is_neither_ended_nor_revoked() {
-    let mut world = World::new();
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let item = world.append(1);
     for (session, token) in [(50, 2), (session, 51)] {
-        world.heard();
-        world.ask(reattach(session, item, token));
-        let heard = world.heard();
+        world.take_events();
+        world.send_lease_request(reattach(session, item, token));
+        let heard = world.take_events();
         assert!(matches!(&heard[..], [What::NotLeader(_)]), "{heard:?}");
     }
-    world.ask(Request::Keepalive(v1::Keepalive {
+    world.send_lease_request(Request::Keepalive(v1::Keepalive {
         shard: 0,
         session: 50,
         sequence: 1,
     }));
-    assert!(world.heard().is_empty());
+    assert!(world.take_events().is_empty());
 }

@@ -5,11 +5,11 @@ use super::*;
 /// The data of its Append is the head alone: handed out as the body, it was none that the edge had sent, and the mail waited.
 #[test]
 fn a_body_that_came_in_chunks_is_read_from_the_log() {
-    let mut world = World::new();
+    let mut world = LeaderHarness::new();
     world.open(1);
     let message = Ulid::from_parts(WALL, 1 << 8);
     let (head, content) = (b"Received: x\r\n", b"Subject: y\r\n\r\n");
-    world.ask_append(AppendKind::Chunk {
+    world.send_append(AppendKind::Chunk {
         message,
         seq: 0,
         data: Bytes::from_static(content),
@@ -18,13 +18,13 @@ fn a_body_that_came_in_chunks_is_read_from_the_log() {
     let facts = MessageFacts {
         size: (head.len() + content.len()) as u64,
         chunks: 1,
-        head: Some(mail::Head {
+        head: Some(mail::HeadDigest {
             size: head.len() as u32,
-            digest: mail::Digest::of(head),
+            digest: mail::Digest::compute(head),
         }),
         ..facts(message, content)
     };
-    world.ask_append(AppendKind::Message {
+    world.send_append(AppendKind::Message {
         facts: Box::new(facts),
         body: Bytes::from_static(head),
     });

@@ -1,15 +1,15 @@
 //! Mail that expired while nobody could deliver it: the clock leaps, and it is tried before it is returned.
 
-use queue::{LeaseSessionId, SettleItem, Token};
+use queue::{LeaseSessionId, LeaseToken, SettleItem};
 
 use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
-impl World {
+impl LeaderHarness {
     /// Another leader, after the shard has run for so long without delivery nodes.
-    fn elected_after(mut self, away: Duration) -> World {
+    fn elected_after(mut self, away: Duration) -> LeaderHarness {
         self.rows.set_shard(queue::ShardState {
             time: Timestamp(WALL + away.as_millis() as u64),
             ..self.rows.shard()
@@ -26,7 +26,7 @@ impl World {
             term: 2,
             policy: self.leader.policy.clone(),
             applied: self.index,
-            waits: false,
+            awaits_policy: false,
             seed: 2,
             tickets: Arc::default(),
         };
@@ -35,11 +35,11 @@ impl World {
     }
 
     /// Time passes, second by second, for a node that is there; what was proposed.
-    pub(super) fn pass(&mut self, session: u64, time: Duration) -> Vec<Command> {
+    pub(super) fn advance(&mut self, session: u64, time: Duration) -> Vec<Command> {
         let mut commands = Vec::new();
         for _ in 0..time.as_secs() {
             self.now += Duration::from_secs(1);
-            self.ask(Request::Keepalive(v1::Keepalive {
+            self.send_lease_request(Request::Keepalive(v1::Keepalive {
                 shard: 0,
                 session,
                 sequence: 1,
@@ -50,11 +50,11 @@ impl World {
     }
 
     /// The items that were handed out since the last look, with their tokens.
-    pub(super) fn handed_out(&mut self) -> Vec<(ItemId, Token)> {
-        let heard = self.heard().into_iter();
+    pub(super) fn handed_out(&mut self) -> Vec<(ItemId, LeaseToken)> {
+        let heard = self.take_events().into_iter();
         let handouts = heard.filter_map(|what| match what {
             What::Handout(handout) => {
-                Some((item_id(handout.item.as_ref()?)?, Token(handout.token)))
+                Some((item_id(handout.item.as_ref()?)?, LeaseToken(handout.token)))
             }
             _ => None,
         });
@@ -62,12 +62,12 @@ impl World {
     }
 
     /// No host could be reached for it.
-    pub(super) fn fail(&mut self, session: u64, handout: (ItemId, Token)) {
+    pub(super) fn fail(&mut self, session: u64, handout: (ItemId, LeaseToken)) {
         self.fail_with(session, handout, 0);
     }
 
     /// No host took a session for it, and the last one said `code` to that; 0: it said nothing.
-    pub(super) fn fail_with(&mut self, session: u64, handout: (ItemId, Token), code: u16) {
+    pub(super) fn fail_with(&mut self, session: u64, handout: (ItemId, LeaseToken), code: u16) {
         self.begin_to_fail_with(session, handout, code);
         self.run();
     }
@@ -76,7 +76,7 @@ impl World {
     pub(super) fn begin_to_fail_with(
         &mut self,
         session: u64,
-        (item, token): (ItemId, Token),
+        (item, token): (ItemId, LeaseToken),
         code: u16,
     ) {
         let result = queue::RecipientResult {
@@ -119,7 +119,7 @@ impl World {
         self.leader.busy(session, &destination, 3_600_000, now);
     }
 
-    pub(super) fn lives(&mut self, item: ItemId) -> bool {
+    pub(super) fn is_queued(&mut self, item: ItemId) -> bool {
         self.rows.items().get(&item).is_some()
     }
 }
@@ -135,7 +135,7 @@ fn timers(commands: &[Command]) -> usize {
 /// A queue that had no delivery node for a week returned all that had waited, without an attempt or after a single one.
 #[test]
 fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
-    let mut world = World::new();
+    let mut world = LeaderHarness::new();
     let item = world.append(1);
     let mut world = world.elected_after(WEEK);
     // The delivery node comes later than the queue.
@@ -145,8 +145,8 @@ fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
     }
     let session = world.open(1);
     let (since, mut attempts) = (world.now, Vec::new());
-    while world.lives(item) {
-        let commands = world.pass(session, Duration::from_secs(1));
+    while world.is_queued(item) {
+        let commands = world.advance(session, Duration::from_secs(1));
         assert_eq!(timers(&commands), 0);
         for handout in world.handed_out() {
             attempts.push((world.now - since).as_secs() / 60);
@@ -161,49 +161,49 @@ fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
 
 /// The clock of a machine that slept leaps also while its leader stays.
 #[test]
-fn a_clock_that_leaps_under_a_leader_returns_nothing_untried() {
-    let mut world = World::new();
+fn clock_jump_bounces_nothing_without_an_attempt() {
+    let mut world = LeaderHarness::new();
     let old = world.open(1);
     // Each item takes one of ten credits; the rest waits.
     let items: Vec<ItemId> = (1..=30).map(|number| world.append(number)).collect();
-    world.pass(old, MINUTE);
+    world.advance(old, MINUTE);
     world.now += WEEK;
     let commands = world.run();
     assert_eq!(timers(&commands), 0);
     let session = world.open(2);
-    world.heard();
+    world.take_events();
     let credit = v1::Credit {
         items: 100,
         bytes: 1 << 20,
         classes: Vec::new(),
     };
     world.streams.credit(1, &credit);
-    let commands = world.pass(session, Duration::from_secs(5));
+    let commands = world.advance(session, Duration::from_secs(5));
     assert_eq!(timers(&commands), 0);
     let tried = world.handed_out().len();
     assert_eq!(tried, queue::scheduler::WINDOW_ITEMS as usize);
-    assert!(items.iter().all(|item| world.lives(*item)));
+    assert!(items.iter().all(|item| world.is_queued(*item)));
 }
 
 /// Hundreds of thousands for a host that is gone must not wait until each had an attempt of its own.
 #[test]
-fn overdue_mail_for_a_host_that_stays_dead_is_returned_after_the_first_minutes() {
-    let mut world = World::new();
+fn overdue_mail_for_dead_host_bounces_after_grace_period() {
+    let mut world = LeaderHarness::new();
     let items: Vec<ItemId> = (1..=30).map(|number| world.append(number)).collect();
     let mut world = world.elected_after(WEEK);
     let session = world.open(1);
     world.busy(session);
-    let commands = world.pass(session, 14 * MINUTE);
+    let commands = world.advance(session, 14 * MINUTE);
     assert_eq!(timers(&commands), 0);
-    let commands = world.pass(session, 2 * MINUTE);
+    let commands = world.advance(session, 2 * MINUTE);
     assert_eq!(timers(&commands), items.len());
-    assert!(!items.iter().any(|item| world.lives(*item)));
+    assert!(!items.iter().any(|item| world.is_queued(*item)));
 }
 
 /// A quarter of an hour after an outage all was returned that such a host had not been offered yet.
 #[test]
-fn overdue_mail_waits_for_an_attempt_where_the_host_says_later() {
-    let mut world = World::new();
+fn overdue_mail_for_deferring_host_waits_for_an_attempt() {
+    let mut world = LeaderHarness::new();
     let item = world.append(1);
     let mut world = world.elected_after(WEEK);
     let session = world.open(1);
@@ -212,45 +212,45 @@ fn overdue_mail_waits_for_an_attempt_where_the_host_says_later() {
     world
         .leader
         .scheduler
-        .answers(LeaseSessionId(session), &destination);
-    let commands = world.pass(session, 20 * MINUTE);
+        .mark_reachable(LeaseSessionId(session), &destination);
+    let commands = world.advance(session, 20 * MINUTE);
     assert_eq!(timers(&commands), 0);
-    assert!(world.lives(item));
+    assert!(world.is_queued(item));
 }
 
 /// A laptop was closed overnight: its senders heard of a delay, and a moment later the mail was delivered.
 #[test]
-fn nobody_is_told_of_a_delay_before_an_attempt() {
-    let mut world = World::new();
+fn no_delay_notification_before_an_attempt() {
+    let mut world = LeaderHarness::new();
     world.append(1);
     let mut world = world.elected_after(Duration::from_secs(10 * 3_600));
     let session = world.open(1);
-    let commands = world.pass(session, Duration::from_secs(5));
+    let commands = world.advance(session, Duration::from_secs(5));
     assert_eq!(timers(&commands), 0);
     let handed_out = world.handed_out();
     assert_eq!(handed_out.len(), 1);
     world.fail(session, handed_out[0]);
     world.busy(session);
-    let commands = world.pass(session, 15 * MINUTE);
+    let commands = world.advance(session, 15 * MINUTE);
     assert_eq!(timers(&commands), 1, "it could not be delivered");
 }
 
 /// 64 a second was all: what was due of a million parked messages would have held up all else for hours.
 #[test]
-fn what_is_due_at_once_is_worked_off_in_one_go() {
-    let mut world = World::new();
+fn due_timers_are_processed_without_waiting() {
+    let mut world = LeaderHarness::new();
     for number in 1..=300 {
         world.append(number);
     }
     let mut world = world.elected_after(WEEK);
     let session = world.open(1);
     world.busy(session);
-    world.pass(session, 15 * MINUTE - Duration::from_secs(15));
+    world.advance(session, 15 * MINUTE - Duration::from_secs(15));
     world.now += Duration::from_secs(20);
     let mut due = 0;
     let environment = Environment {
         slept_ms: 0,
-        members_know: world.members_know,
+        voters_supported_version: world.voters_supported_version,
     };
     // No time passes: only entries are applied.
     for _ in 0..40 {
@@ -262,8 +262,8 @@ fn what_is_due_at_once_is_worked_off_in_one_go() {
 
 /// What comes due in its own time goes as before, though expired mail that waits for an attempt stands before it.
 #[test]
-fn overdue_mail_stands_in_nobodys_way() {
-    let mut world = World::new();
+fn overdue_mail_does_not_block_other_timers() {
+    let mut world = LeaderHarness::new();
     // More than one scan looks at, and far more than the node takes at once.
     for number in 1..=3_000 {
         world.append(number);
@@ -274,9 +274,9 @@ fn overdue_mail_stands_in_nobodys_way() {
         ..Default::default()
     });
     let session = world.open(1);
-    world.pass(session, Duration::from_secs(1));
+    world.advance(session, Duration::from_secs(1));
     let late = world.append_at(WALL + WEEK.as_millis() as u64, 9_999);
-    world.pass(session, Duration::from_secs(70));
+    world.advance(session, Duration::from_secs(70));
     let row = world.rows.items().get(&late);
     assert!(row.is_some_and(|row| row.notice_sent));
 }

@@ -4,7 +4,7 @@ use proto::v1::AdminAction;
 
 use super::*;
 
-impl World {
+impl LeaderHarness {
     fn act(&mut self, action: AdminAction, items: &[ItemId], reason: &str) -> v1::ActResponse {
         let request = v1::ActRequest {
             shard: 0,
@@ -26,7 +26,7 @@ impl World {
 /// Mail for a host that had been away was due, counted as "not in a state for it", and waited for the end of the pause.
 #[test]
 fn a_retry_ends_the_pause_of_a_destination_and_counts_all_that_waits() {
-    let mut world = World::new();
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let destination = mail::Destination::from_canonical("example.net");
     let now = world.now;
@@ -35,18 +35,18 @@ fn a_retry_ends_the_pause_of_a_destination_and_counts_all_that_waits() {
     let items: Vec<ItemId> = (1..=3).map(|number| world.append(number)).collect();
     world.run();
     let is_handout = |what: &What| matches!(what, What::Handout(_));
-    assert!(!world.heard().iter().any(is_handout));
+    assert!(!world.take_events().iter().any(is_handout));
 
     let answer = world.act(AdminAction::Retry, &items, "");
     assert_eq!((answer.done, answer.marked, answer.missing), (3, 0, 0));
     world.run();
-    let heard = world.heard();
+    let events = world.take_events();
     // The node ends its own pause before it gets the first of them.
-    let What::TryNow(first) = &heard[0] else {
-        panic!("{heard:?}")
+    let What::TryNow(first) = &events[0] else {
+        panic!("{events:?}")
     };
     assert_eq!(first.destinations, ["example.net"]);
-    assert_eq!(heard.iter().filter(|what| is_handout(what)).count(), 3);
+    assert_eq!(events.iter().filter(|what| is_handout(what)).count(), 3);
 
     let answer = world.act(AdminAction::Retry, &items, "");
     assert_eq!((answer.done, answer.marked, answer.missing), (0, 3, 0));
@@ -54,8 +54,8 @@ fn a_retry_ends_the_pause_of_a_destination_and_counts_all_that_waits() {
 
 /// Who calls in vain may call again at once, but not a host that has just said "later".
 #[test]
-fn a_retry_of_mail_under_way_is_not_pressed_on_a_host_that_says_later() {
-    let mut world = World::new();
+fn retry_of_leased_mail_respects_a_deferral() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let items = [world.append(1), world.append(2)];
     world.run();
@@ -73,37 +73,41 @@ fn a_retry_of_mail_under_way_is_not_pressed_on_a_host_that_says_later() {
 }
 
 #[test]
-fn a_leased_item_is_withdrawn_when_it_is_dropped_and_again_on_a_new_stream() {
-    let mut world = World::new();
+fn dropped_lease_is_withdrawn_again_after_reattach() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     world.append(1);
     world.run();
-    let (item, queue::Token(token)) = world.handed_out()[0];
+    let (item, queue::LeaseToken(token)) = world.handed_out()[0];
     let withdraw = What::Withdraw(v1::Withdraw {
         item: Some(lease::item_ref(item)),
         token,
     });
     world.act(AdminAction::Retry, &[item], "");
-    assert!(!world.heard().contains(&withdraw));
+    assert!(!world.take_events().contains(&withdraw));
 
     let answer = world.act(AdminAction::Drop, &[item], "");
     assert_eq!(answer.marked_items, [lease::item_ref(item)]);
-    assert!(world.heard().contains(&withdraw));
-    world.ask(reattach(session, item, token));
-    assert!(world.heard().contains(&withdraw));
+    assert!(world.take_events().contains(&withdraw));
+    world.send_lease_request(reattach(session, item, token));
+    assert!(world.take_events().contains(&withdraw));
 }
 
 #[test]
-fn a_held_item_says_by_whom_and_why() {
-    let mut world = World::new();
+fn held_item_records_actor_or_reason() {
+    let mut world = LeaderHarness::new();
     let items = [world.append(1), world.append(2)];
     world.act(AdminAction::Hold, &items[..1], "");
     world.act(AdminAction::Hold, &items[1..], &"why ".repeat(400));
-    let reason =
-        |world: &mut World, item| match world.rows.items().get(item).map(|i| i.state.clone()) {
-            Some(State::Held { reason }) => reason.to_string(),
-            other => panic!("{other:?}"),
-        };
+    let reason = |world: &mut LeaderHarness, item| match world
+        .rows
+        .items()
+        .get(item)
+        .map(|i| i.state.clone())
+    {
+        Some(ItemState::Held { reason }) => reason.to_string(),
+        other => panic!("{other:?}"),
+    };
     assert_eq!(reason(&mut world, &items[0]), "held by eve");
     let long = reason(&mut world, &items[1]);
     assert!(long.starts_with("why why "), "{long}");
@@ -112,8 +116,8 @@ fn a_held_item_says_by_whom_and_why() {
 
 /// What waited for a password of this relay's own goes as soon as the node has it; what is held stays held.
 #[test]
-fn a_delivery_node_that_has_what_was_missing_gets_its_items_again_at_once() {
-    let mut world = World::new();
+fn node_retry_request_makes_waiting_items_due() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let items = [world.append(1), world.append(2)];
     world.run();
@@ -126,7 +130,7 @@ fn a_delivery_node_that_has_what_was_missing_gets_its_items_again_at_once() {
         shard: 0,
         items: items.iter().map(|item| lease::item_ref(*item)).collect(),
     };
-    world.ask(Request::Retry(retry));
+    world.send_lease_request(Request::Retry(retry));
     world.apply();
     world.run();
     let again = world.handed_out().into_iter().map(|(item, _)| item);
@@ -136,13 +140,13 @@ fn a_delivery_node_that_has_what_was_missing_gets_its_items_again_at_once() {
 /// The settle travels on another stream than the request, and waits for its window at the leader.
 #[test]
 fn a_delivery_nodes_retry_holds_before_and_after_the_settle_arrives() {
-    let mut world = World::new();
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let items = [world.append(1), world.append(2)];
     world.run();
     let handouts = world.handed_out();
     world.begin_to_fail_with(session, handouts[0], 0);
-    world.ask(Request::Retry(v1::RetryItems {
+    world.send_lease_request(Request::Retry(v1::RetryItems {
         shard: 0,
         items: items.iter().map(|item| lease::item_ref(*item)).collect(),
     }));

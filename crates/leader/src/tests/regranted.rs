@@ -7,8 +7,8 @@ use super::*;
 /// A node reattaches and lists an old grant, because nobody answered its settle. It never received the new grant: the stream broke.
 /// Without another handout the item would stay leased until its deadline.
 #[test]
-fn what_a_node_lists_under_a_former_grant_is_handed_out_again() {
-    let mut world = World::new();
+fn item_listed_under_old_token_is_resent() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let item = world.append(1);
     let former = world.granted(item).expect("the express lane");
@@ -29,11 +29,11 @@ fn what_a_node_lists_under_a_former_grant_is_handed_out_again() {
     let token = world.granted(item).expect("it is due at once");
     assert!(token > former);
 
-    let mut given = |token: queue::Token| {
-        world.heard();
-        world.ask(reattach(session, item, token.0));
-        let heard = world.heard().into_iter();
-        let handouts = heard.filter_map(|what| match what {
+    let mut given = |token: queue::LeaseToken| {
+        world.take_events();
+        world.send_lease_request(reattach(session, item, token.0));
+        let events = world.take_events().into_iter();
+        let handouts = events.filter_map(|what| match what {
             What::Handout(handout) => Some(handout.token),
             _ => None,
         });

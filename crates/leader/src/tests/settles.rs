@@ -5,11 +5,11 @@ use queue::{LeaseSessionId, RecipientResult, SettleItem, Verdict};
 use super::*;
 
 /// A leader that has just been told the result of a leased item.
-fn told(verdict: Verdict, with_credit: bool) -> World {
-    let mut world = World::new();
+fn leader_with_result(verdict: Verdict, with_credit: bool) -> LeaderHarness {
+    let mut world = LeaderHarness::new();
     let session = LeaseSessionId(world.open(1));
     let item = world.append(1);
-    let State::Leased { token, .. } = world.rows.items().get(&item).unwrap().state else {
+    let ItemState::Leased { token, .. } = world.rows.items().get(&item).unwrap().state else {
         panic!("it has no express grant");
     };
     while !with_credit && world.streams.has_credit() {
@@ -56,11 +56,11 @@ fn has_settle(commands: &[Command]) -> bool {
 
 #[test]
 fn a_success_goes_with_the_next_append() {
-    let mut world = told(Verdict::Delivered, true);
+    let mut world = leader_with_result(Verdict::Delivered, true);
     assert!(!has_settle(&world.run()));
     let body = Bytes::from_static(b"\r\n");
     let facts = Box::new(facts(Ulid::from_parts(WALL, 2 << 8), &body));
-    world.ask_append(AppendKind::Message { facts, body });
+    world.send_append(AppendKind::Message { facts, body });
     assert!(matches!(
         world.apply()[..],
         [Command::Settle(_), Command::Append(_)]
@@ -69,7 +69,7 @@ fn a_success_goes_with_the_next_append() {
 
 #[test]
 fn a_success_goes_alone_when_no_append_comes() {
-    let mut world = told(Verdict::Delivered, true);
+    let mut world = leader_with_result(Verdict::Delivered, true);
     let wake = world.leader.next_wake(&world.streams, world.now);
     assert_eq!(wake, world.now + SETTLE_WAIT);
     world.now = wake;
@@ -77,15 +77,19 @@ fn a_success_goes_alone_when_no_append_comes() {
 }
 
 #[test]
-fn a_deferral_and_a_success_that_frees_needed_credit_wait_one_window_only() {
-    assert!(has_settle(&told(Verdict::Deferred, true).run()));
-    assert!(has_settle(&told(Verdict::Delivered, false).run()));
+fn urgent_settles_wait_only_one_window() {
+    assert!(has_settle(
+        &leader_with_result(Verdict::Deferred, true).run()
+    ));
+    assert!(has_settle(
+        &leader_with_result(Verdict::Delivered, false).run()
+    ));
 }
 
 #[test]
 fn a_success_is_applied_before_its_lease_session_is_replaced() {
-    let mut world = told(Verdict::Delivered, true);
-    world.ask(open(2));
+    let mut world = leader_with_result(Verdict::Delivered, true);
+    world.send_lease_request(open(2));
     assert!(matches!(
         world.apply()[..],
         [Command::Settle(_), Command::OpenSession(_)]

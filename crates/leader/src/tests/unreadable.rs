@@ -3,26 +3,26 @@
 use queue::{LeaseSessionId, SettleItem};
 
 use super::*;
-use crate::{HandoutId, Occasion, StreamId, Unreadable};
+use crate::{HandoutId, HandoutReason, StreamId, UnreadableBody};
 
-impl World {
-    pub(super) fn granted(&mut self, item: ItemId) -> Option<queue::Token> {
+impl LeaderHarness {
+    pub(super) fn granted(&mut self, item: ItemId) -> Option<queue::LeaseToken> {
         let row = self.rows.items().get(&item)?;
         match row.state {
-            State::Leased { token, .. } => Some(token),
+            ItemState::Leased { token, .. } => Some(token),
             _ => None,
         }
     }
 
     /// The body of `item` could not be read for its handout on `stream`.
     fn unreadable(&mut self, item: ItemId, session: u64, stream: StreamId, again: bool) {
-        let handout = (Occasion::Granted, 1);
+        let handout = (HandoutReason::Granted, 1);
         self.unreadable_of(handout, item, session, stream, again);
     }
 
     fn unreadable_of(
         &mut self,
-        (occasion, attachment): (Occasion, u64),
+        (occasion, attachment): (HandoutReason, u64),
         item: ItemId,
         session: u64,
         stream: StreamId,
@@ -30,7 +30,7 @@ impl World {
     ) {
         let token = self.granted(item).expect("the item is leased");
         let term = self.leader.term;
-        let what = Unreadable {
+        let what = UnreadableBody {
             shard: 0,
             item,
             token,
@@ -40,12 +40,12 @@ impl World {
                 term,
                 attachment,
                 occasion,
-                again,
+                is_retry: again,
                 bytes: 10,
             },
             reason: "test".to_owned(),
         };
-        self.turn(|leader, cx| leader.unreadable(what, cx));
+        self.turn(|leader, cx| leader.handle_unreadable_body(what, cx));
     }
 
     /// The node of `session` comes on a second stream with nothing in hand; how many handouts it hears.
@@ -70,30 +70,30 @@ impl World {
             session,
             holding: Vec::new(),
         });
-        self.heard();
+        self.take_events();
         self.turn(|leader, cx| leader.lease_request(stream, reattach, cx));
-        let heard = self.heard().into_iter();
-        heard
+        let events = self.take_events().into_iter();
+        events
             .filter(|what| matches!(what, What::Handout(_)))
             .count()
     }
 }
 
 #[test]
-fn a_body_that_cannot_be_read_is_looked_up_once_more_and_then_taken_back() {
-    let mut world = World::new();
+fn unreadable_body_is_retried_once_then_revoked() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let item = world.append(1);
     let mut losses = 0;
     while world.granted(item).is_some() {
-        world.heard();
+        world.take_events();
         world.unreadable(item, session, 1, false);
         assert!(
             world.out.proposals.is_empty(),
             "the first time it is only looked up"
         );
-        assert_eq!(world.heard().len(), 1, "and handed out again");
-        let credit = |world: &mut World| world.streams.get(1).map(|s| s.credit_items);
+        assert_eq!(world.take_events().len(), 1, "and handed out again");
+        let credit = |world: &mut LeaderHarness| world.streams.get(1).map(|s| s.credit_items);
         let before = credit(&mut world);
         world.unreadable(item, session, 1, true);
         world.apply();
@@ -107,7 +107,7 @@ fn a_body_that_cannot_be_read_is_looked_up_once_more_and_then_taken_back() {
             }
             world.now += Duration::from_secs(20);
             world.run();
-            world.ask(Request::Keepalive(v1::Keepalive {
+            world.send_lease_request(Request::Keepalive(v1::Keepalive {
                 shard: 0,
                 session,
                 sequence: 1,
@@ -116,21 +116,21 @@ fn a_body_that_cannot_be_read_is_looked_up_once_more_and_then_taken_back() {
         }
     }
     let state = world.rows.items().get(&item).map(|i| i.state.clone());
-    assert!(matches!(state, Some(State::Held { .. })), "{state:?}");
+    assert!(matches!(state, Some(ItemState::Held { .. })), "{state:?}");
     assert_eq!(losses, 5);
 }
 
 /// The node was at work on it, and another one was given it too.
 #[test]
-fn an_item_that_was_handed_out_again_on_another_stream_is_not_taken_back() {
-    let mut world = World::new();
+fn item_resent_on_another_stream_is_not_revoked() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let item = world.append(1);
     assert_eq!(world.reattach(session), 1);
     for again in [false, true] {
         let credit = world.streams.get(1).map(|stream| stream.credit_items);
         world.unreadable(item, session, 1, again);
-        assert!(world.out.proposals.is_empty() && world.heard().is_empty());
+        assert!(world.out.proposals.is_empty() && world.take_events().is_empty());
         let now = world.streams.get(1).map(|stream| stream.credit_items);
         assert!(now > credit, "the node never saw it on that stream");
     }
@@ -142,26 +142,26 @@ fn an_item_that_was_handed_out_again_on_another_stream_is_not_taken_back() {
 
 /// The node took another one for the leader for a moment, and came back on the stream that still stood.
 #[test]
-fn an_item_that_was_handed_out_again_on_the_same_stream_is_not_taken_back() {
-    let mut world = World::new();
+fn item_resent_on_the_same_stream_is_not_revoked() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let item = world.append(1);
     assert_eq!(world.reattach_on(1, session), 1);
     for again in [false, true] {
         world.unreadable(item, session, 1, again);
-        assert!(world.out.proposals.is_empty() && world.heard().is_empty());
+        assert!(world.out.proposals.is_empty() && world.take_events().is_empty());
     }
     // The second handout fails, and the first one may have reached the node: it is asked.
-    let second = (Occasion::Unlisted, 2);
+    let second = (HandoutReason::Unlisted, 2);
     world.unreadable_of(second, item, session, 1, true);
     assert!(world.out.proposals.is_empty());
-    let heard = world.heard();
-    assert!(matches!(heard[..], [What::StillWorking(_)]), "{heard:?}");
+    let events = world.take_events();
+    assert!(matches!(events[..], [What::StillWorking(_)]), "{events:?}");
 }
 
 #[test]
-fn an_item_that_is_being_taken_back_is_not_handed_out_on_another_stream() {
-    let mut world = World::new();
+fn item_being_revoked_is_not_resent() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let item = world.append(1);
     world.unreadable(item, session, 1, true);
@@ -172,14 +172,14 @@ fn an_item_that_is_being_taken_back_is_not_handed_out_on_another_stream() {
 
 /// The proposal was refused because too much was on its way, and the item stayed leased until its deadline.
 #[test]
-fn an_item_is_taken_back_though_the_first_proposal_comes_to_nothing() {
-    let mut world = World::new();
+fn revocation_is_retried_after_a_failed_proposal() {
+    let mut world = LeaderHarness::new();
     let session = world.open(1);
     let item = world.append(1);
     world.unreadable(item, session, 1, true);
     for proposal in std::mem::take(&mut world.out.proposals) {
-        let (ticket, busy) = (proposal.ticket, crate::Failure::Busy);
-        world.turn(|leader, cx| leader.failed(ticket, busy, "", cx.out));
+        let (ticket, busy) = (proposal.ticket, crate::ProposalFailure::Busy);
+        world.turn(|leader, cx| leader.fail_proposal(ticket, busy, "", cx.out));
     }
     assert!(world.granted(item).is_some());
     world.now += Duration::from_secs(2);
@@ -189,8 +189,8 @@ fn an_item_is_taken_back_though_the_first_proposal_comes_to_nothing() {
 
 /// Its rows may lack what the one before it had committed: a recipient would be told as failed who has the mail.
 #[test]
-fn a_new_leader_takes_no_decision_of_a_former_one_before_its_rows_are_whole() {
-    let mut world = World::new();
+fn unready_leader_ignores_pending_header_reads() {
+    let mut world = LeaderHarness::new();
     let session = LeaseSessionId(world.open(1));
     let item = world.append(1);
     let token = world.granted(item).expect("the item is leased");
@@ -208,8 +208,8 @@ fn a_new_leader_takes_no_decision_of_a_former_one_before_its_rows_are_whole() {
     let request = world.request();
     let header = Bytes::new();
     for pending in [
-        Pending::Timer(item, true),
-        Pending::Settle(Box::new(settle), request),
+        PendingHeaderRead::Timer(item, true),
+        PendingHeaderRead::Settle(Box::new(settle), request),
     ] {
         world.turn(|leader, cx| leader.header_read(pending, &header, cx));
     }

@@ -40,52 +40,55 @@ pub fn handout(number: u32, token: u64, session: u64, recipients: &[u32]) -> v1:
 }
 
 #[test]
-fn without_an_answer_for_twenty_seconds_nothing_starts_and_no_dot_goes_out() {
+fn fence_timeout_blocks_transactions_and_final_dots() {
     let start = now();
-    let mut leased = LeasedItems::new(FENCE);
-    leased.open(0, 5, start);
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    leased.open_session(0, 5, start);
     for number in 1..=3 {
         assert_eq!(
-            leased.take(item(number), 0, 1, &handout(number, 7, 5, &[0])),
-            Take::New
+            leased.accept_handout(item(number), 0, 1, &handout(number, 7, 5, &[0])),
+            HandoutOutcome::New
         );
     }
     assert_eq!(leased.begin(item(1), start), Ok(()));
     assert_eq!(leased.begin(item(2), start), Ok(()));
-    assert_eq!(leased.pass_dot(item(1), start + FENCE / 2), Ok((7, 5)));
-    let late = start + FENCE;
-    assert_eq!(leased.pass_dot(item(2), late), Err(Stop::Fenced));
-    assert_eq!(leased.begin(item(3), late), Err(Stop::Fenced));
+    assert_eq!(
+        leased.pass_dot(item(1), start + FENCE_TIMEOUT / 2),
+        Ok((7, 5))
+    );
+    let late = start + FENCE_TIMEOUT;
+    assert_eq!(leased.pass_dot(item(2), late), Err(StopReason::Fenced));
+    assert_eq!(leased.begin(item(3), late), Err(StopReason::Fenced));
     // What is past its dot is kept under the next lease session.
     assert_eq!(leased.past_dot(0).len(), 1);
     // An answer counts from when its question was sent, not from when it came.
-    leased.prove(0, 5, start + Duration::from_secs(5));
+    leased.confirm_session(0, 5, start + Duration::from_secs(5));
     assert_eq!(leased.begin(item(3), late), Ok(()));
     assert_eq!(
         leased.begin(item(3), late + Duration::from_secs(5)),
-        Err(Stop::Fenced)
+        Err(StopReason::Fenced)
     );
 }
 
 #[test]
 fn a_dead_session_stays_dead() {
     let now = self::now();
-    let mut leased = LeasedItems::new(FENCE);
-    leased.open(0, 5, now);
-    leased.take(item(1), 0, 1, &handout(1, 7, 5, &[0]));
-    leased.end(0);
-    leased.prove(0, 5, now);
-    assert_eq!(leased.begin(item(1), now), Err(Stop::Fenced));
-    leased.open(0, 6, now);
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    leased.open_session(0, 5, now);
+    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
+    leased.end_session(0);
+    leased.confirm_session(0, 5, now);
+    assert_eq!(leased.begin(item(1), now), Err(StopReason::Fenced));
+    leased.open_session(0, 6, now);
     assert_eq!(
         leased.begin(item(1), now),
-        Err(Stop::Fenced),
+        Err(StopReason::Fenced),
         "granted under another lease session"
     );
     // The queue grants it to us again: go on under the new token.
     assert_eq!(
-        leased.take(item(1), 0, 1, &handout(1, 8, 6, &[0])),
-        Take::Known
+        leased.accept_handout(item(1), 0, 1, &handout(1, 8, 6, &[0])),
+        HandoutOutcome::Known
     );
     assert_eq!(leased.begin(item(1), now), Ok(()));
     assert_eq!(leased.begin_settle(item(1), true), Some((8, 6)));
@@ -94,79 +97,94 @@ fn a_dead_session_stays_dead() {
 /// The queue had a deferral, and its answer was lost: the item was due and came again, and then the deferral was answered too. The
 /// journal forgot the dot of the second attempt, so a restart would have sent the mail once more.
 #[test]
-fn an_answer_to_an_earlier_attempt_leaves_the_next_one_alone() {
+fn stale_settle_response_does_not_affect_next_attempt() {
     let now = self::now();
-    let mut leased = LeasedItems::new(FENCE);
-    leased.open(0, 5, now);
-    leased.take(item(1), 0, 1, &handout(1, 7, 5, &[0]));
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    leased.open_session(0, 5, now);
+    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
     assert_eq!(leased.pass_dot(item(1), now), Ok((7, 5)));
     assert_eq!(leased.begin_settle(item(1), false), Some((7, 5)));
     let next = handout(1, 9, 5, &[0]);
-    assert_eq!(leased.take(item(1), 0, 1, &next), Take::New);
+    assert_eq!(
+        leased.accept_handout(item(1), 0, 1, &next),
+        HandoutOutcome::New
+    );
     assert_eq!(leased.pass_dot(item(1), now), Ok((9, 5)));
-    assert_eq!(leased.settled(item(1), 7), Answered::Earlier);
+    assert_eq!(leased.settled(item(1), 7), SettleAck::Stale);
     assert_eq!(leased.begin_settle(item(1), true), Some((9, 5)));
     // The deferral must not be settled under the grant of the success.
-    assert_eq!(leased.settled(item(1), 7), Answered::Earlier);
-    assert_eq!(leased.settled(item(1), 9), Answered::Over);
+    assert_eq!(leased.settled(item(1), 7), SettleAck::Stale);
+    assert_eq!(leased.settled(item(1), 9), SettleAck::Over);
 }
 
 #[test]
-fn results_of_an_item_that_came_back_meanwhile_are_settled_again() {
+fn results_are_resettled_under_newer_grant() {
     let now = self::now();
-    let mut leased = LeasedItems::new(FENCE);
-    leased.open(0, 5, now);
-    leased.take(item(1), 0, 1, &handout(1, 7, 5, &[0]));
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    leased.open_session(0, 5, now);
+    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
     leased.begin_settle(item(1), true);
     let again = handout(1, 9, 5, &[0]);
-    assert_eq!(leased.take(item(1), 0, 1, &again), Take::Known);
+    assert_eq!(
+        leased.accept_handout(item(1), 0, 1, &again),
+        HandoutOutcome::Known
+    );
     let (token, session) = (9, 5);
     let settled = leased.settled(item(1), 7);
-    assert_eq!(settled, Answered::Again { token, session });
+    assert_eq!(settled, SettleAck::Regranted { token, session });
 }
 
 #[test]
-fn other_recipients_end_an_old_attempt() {
+fn changed_recipients_revoke_running_attempt() {
     let now = self::now();
-    let mut leased = LeasedItems::new(FENCE);
-    leased.open(0, 5, now);
-    leased.take(item(1), 0, 1, &handout(1, 7, 5, &[0, 1]));
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    leased.open_session(0, 5, now);
+    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0, 1]));
     leased.begin(item(1), now).expect("live");
     assert_eq!(
-        leased.take(item(1), 0, 1, &handout(1, 7, 5, &[0, 1])),
-        Take::Known
+        leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0, 1])),
+        HandoutOutcome::Known
     );
     assert_eq!(
-        leased.take(item(1), 0, 1, &handout(1, 9, 5, &[1])),
-        Take::Refused
+        leased.accept_handout(item(1), 0, 1, &handout(1, 9, 5, &[1])),
+        HandoutOutcome::Refused
     );
-    assert_eq!(leased.pass_dot(item(1), now), Err(Stop::Revoked));
+    assert_eq!(leased.pass_dot(item(1), now), Err(StopReason::Revoked));
 }
 
 /// The node stood still, lost the item to another one and got it back: the new grant fell with the old one, and the mail waited until
 /// the leader asked for it.
 #[test]
-fn what_was_taken_back_and_granted_again_is_worked_on() {
+fn revoked_item_resumes_when_granted_again() {
     let now = self::now();
-    let mut leased = LeasedItems::new(FENCE);
-    leased.open(0, 5, now);
-    leased.take(item(1), 0, 1, &handout(1, 7, 5, &[0]));
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    leased.open_session(0, 5, now);
+    leased.accept_handout(item(1), 0, 1, &handout(1, 7, 5, &[0]));
     leased.revoke(item(1));
     // The revoked grant itself, sent once more, changes nothing.
     let old = handout(1, 7, 5, &[0]);
-    assert_eq!(leased.take(item(1), 0, 1, &old), Take::Known);
-    assert_eq!(leased.begin(item(1), now), Err(Stop::Revoked));
+    assert_eq!(
+        leased.accept_handout(item(1), 0, 1, &old),
+        HandoutOutcome::Known
+    );
+    assert_eq!(leased.begin(item(1), now), Err(StopReason::Revoked));
     // The next grant comes after the attempt was refused, and before it was given up.
     let next = handout(1, 9, 5, &[0]);
-    assert_eq!(leased.take(item(1), 0, 1, &next), Take::Known);
-    assert_eq!(leased.give_up(item(1), Stop::Revoked), Some((0, 9, 5)));
+    assert_eq!(
+        leased.accept_handout(item(1), 0, 1, &next),
+        HandoutOutcome::Known
+    );
+    assert_eq!(
+        leased.give_up(item(1), StopReason::Revoked),
+        Some((0, 9, 5))
+    );
 
-    leased.take(item(2), 0, 1, &handout(2, 7, 5, &[0]));
+    leased.accept_handout(item(2), 0, 1, &handout(2, 7, 5, &[0]));
     leased.revoke(item(2));
-    leased.take(item(2), 0, 1, &handout(2, 9, 5, &[0]));
+    leased.accept_handout(item(2), 0, 1, &handout(2, 9, 5, &[0]));
     assert_eq!(leased.begin(item(2), now), Ok(()));
     assert_eq!(leased.pass_dot(item(2), now), Ok((9, 5)));
-    leased.take(item(3), 0, 1, &handout(3, 7, 5, &[0]));
+    leased.accept_handout(item(3), 0, 1, &handout(3, 7, 5, &[0]));
     leased.revoke(item(3));
-    assert_eq!(leased.give_up(item(3), Stop::Revoked), None);
+    assert_eq!(leased.give_up(item(3), StopReason::Revoked), None);
 }

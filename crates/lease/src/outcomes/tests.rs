@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::leased::tests::{handout, item, now};
-use crate::{FENCE, ITEMS_IN_HAND_MAX, KEEPALIVE_EVERY, Take};
+use crate::{FENCE_TIMEOUT, HandoutOutcome, KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX};
 
 /// A journal in memory, and the items of lease session 5.
 struct Node {
@@ -18,25 +18,25 @@ struct Node {
 impl Journal for BTreeMap<ItemId, v1::SettleRequest> {
     type Error = Infallible;
 
-    fn sent_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Infallible> {
-        self.got(if_lost)
+    fn record_final_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Infallible> {
+        self.record_results(if_lost)
     }
 
-    fn knows(&self, item: ItemId) -> bool {
+    fn contains_item(&self, item: ItemId) -> bool {
         self.contains_key(&item)
     }
 
-    fn kept(&self, item: ItemId) -> Option<v1::SettleRequest> {
+    fn stored_results(&self, item: ItemId) -> Option<v1::SettleRequest> {
         self.get(&item).cloned()
     }
 
-    fn got(&mut self, results: &v1::SettleRequest) -> Result<(), Infallible> {
+    fn record_results(&mut self, results: &v1::SettleRequest) -> Result<(), Infallible> {
         let item = ItemId::from_wire(results.item.as_ref());
         self.extend(item.map(|item| (item, results.clone())));
         Ok(())
     }
 
-    fn settled(&mut self, item: ItemId) -> Result<(), Infallible> {
+    fn remove_item(&mut self, item: ItemId) -> Result<(), Infallible> {
         self.remove(&item);
         Ok(())
     }
@@ -58,11 +58,11 @@ impl Node {
     /// Has items 1 to `count` in a transaction, under token 7.
     fn sending(count: u32) -> Node {
         let now = now();
-        let mut leased = LeasedItems::new(FENCE);
-        leased.open(0, 5, now);
+        let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+        leased.open_session(0, 5, now);
         for number in 1..=count {
-            let taken = leased.take(item(number), 0, 1, &handout(number, 7, 5, &[0, 1]));
-            assert_eq!(taken, Take::New);
+            let taken = leased.accept_handout(item(number), 0, 1, &handout(number, 7, 5, &[0, 1]));
+            assert_eq!(taken, HandoutOutcome::New);
             assert_eq!(leased.begin(item(number), now), Ok(()));
         }
         Node {
@@ -93,61 +93,70 @@ const LATER: [v1::Verdict; 2] = [v1::Verdict::Deferred; 2];
 const PART: [v1::Verdict; 2] = [v1::Verdict::Delivered, v1::Verdict::Deferred];
 
 #[test]
-fn the_journal_knows_of_an_item_from_its_final_dot_until_the_queue_has_its_results() {
+fn item_is_journaled_from_final_dot_until_settled() {
     let mut node = Node::sending(1);
     let now = node.now;
     let grant = pass_dot(&mut node, item(1), results(1, &LATER), now);
     assert_eq!(grant, Ok((7, 5)));
     assert_eq!(node.journal[&item(1)].token, 7);
-    assert_eq!(go_on(&mut node, item(1), results(1, &PART), now), Ok(()));
+    assert_eq!(
+        begin_next_transaction(&mut node, item(1), results(1, &PART), now),
+        Ok(())
+    );
     assert!(any_delivered(&node.journal[&item(1)].results));
 
     let asked = finish(&mut node, item(1), results(1, &PART)).unwrap();
     assert_eq!((asked.token, asked.session), (7, 5));
     assert_eq!(node.journal[&item(1)], asked);
-    assert_eq!(answered(&mut node, asked), Next::Over { first: false });
+    assert_eq!(
+        handle_settle_response(&mut node, asked),
+        SettleFollowUp::Over { first: false }
+    );
     assert!(node.journal.is_empty() && node.leased.is_empty());
 }
 
 #[test]
-fn no_final_dot_is_written_down_that_is_not_sent() {
+fn fenced_final_dot_is_not_journaled() {
     let mut node = Node::sending(1);
-    let late = node.now + FENCE;
+    let late = node.now + FENCE_TIMEOUT;
     let held_back = pass_dot(&mut node, item(1), results(1, &LATER), late);
-    assert_eq!(held_back, Err(Halt::Stop(Stop::Fenced)));
+    assert_eq!(held_back, Err(FinalDotError::Stop(StopReason::Fenced)));
     assert!(node.journal.is_empty());
 }
 
 #[test]
-fn a_node_that_leaves_hands_back_only_what_nobody_can_have() {
+fn shutdown_releases_only_items_before_final_dot() {
     let mut node = Node::sending(2);
     let now = node.now;
     pass_dot(&mut node, item(1), results(1, &LATER), now).unwrap();
     let last = leave(&mut node);
-    assert_eq!((last.handed_back.len(), last.in_doubt.len()), (1, 1));
+    assert_eq!((last.releases.len(), last.in_doubt.len()), (1, 1));
     let in_doubt = &last.in_doubt[0];
     assert!(!in_doubt.release && in_doubt.results.len() == 2);
-    let untried = &last.handed_back[0];
+    let untried = &last.releases[0];
     assert!(untried.release && untried.token == 7);
 }
 
 #[test]
-fn another_host_is_asked_with_a_clean_journal_and_only_under_a_live_session() {
+fn next_host_clears_journal_and_requires_live_session() {
     let mut node = Node::sending(1);
     let now = node.now;
     pass_dot(&mut node, item(1), results(1, &LATER), now).unwrap();
-    assert_eq!(ask_next_host(&mut node, item(1), now), Ok(()));
+    assert_eq!(begin_next_host(&mut node, item(1), now), Ok(()));
     assert!(node.journal.is_empty());
-    let late = now + FENCE + Duration::from_secs(1);
-    assert_eq!(ask_next_host(&mut node, item(1), late), Err(Stop::Fenced));
+    let late = now + FENCE_TIMEOUT + Duration::from_secs(1);
+    assert_eq!(
+        begin_next_host(&mut node, item(1), late),
+        Err(StopReason::Fenced)
+    );
 }
 
 #[test]
-fn results_that_a_journal_held_are_told_apart_when_the_queue_has_them() {
+fn recovered_results_are_flagged_when_settled() {
     let mut node = Node::sending(0);
-    let mut leases = Leases::new(KEEPALIVE_EVERY, ITEMS_IN_HAND_MAX);
+    let mut leases = Leases::new(KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX);
     let (got, unknown) = (results(1, &PART), results(2, &LATER));
-    let first = take_up(
+    let first = restore_journal(
         &mut node.leased,
         &mut leases,
         vec![got.clone()],
@@ -155,16 +164,25 @@ fn results_that_a_journal_held_are_told_apart_when_the_queue_has_them() {
     );
     assert_eq!(first[..], *std::slice::from_ref(&got));
     assert_eq!(node.leased.in_doubt(), [item(2)]);
-    assert_eq!(answered(&mut node, got.clone()), Next::Over { first: true });
-    assert_eq!(answered(&mut node, got), Next::Over { first: false });
+    assert_eq!(
+        handle_settle_response(&mut node, got.clone()),
+        SettleFollowUp::Over { first: true }
+    );
+    assert_eq!(
+        handle_settle_response(&mut node, got),
+        SettleFollowUp::Over { first: false }
+    );
 }
 
 #[test]
 fn results_are_settled_when_another_transaction_may_not_begin() {
     let mut node = Node::sending(1);
     let (now, part) = (node.now, results(1, &PART));
-    let more = Ended::Answered { more: true };
-    for (at, expected) in [(now, Follows::Transact), (now + FENCE, Follows::Settle)] {
+    let more = TransactionEnd::Answered { more: true };
+    for (at, expected) in [
+        (now, NextStep::NextTransaction),
+        (now + FENCE_TIMEOUT, NextStep::Settle),
+    ] {
         let next = after_transaction(&mut node, item(1), more, &part.results, || part.clone(), at);
         assert_eq!(next, expected);
         assert!(any_delivered(&node.journal[&item(1)].results));

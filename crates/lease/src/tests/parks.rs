@@ -1,7 +1,7 @@
 //! What queue nodes hear of parked lanes.
 
 use super::*;
-use crate::parks::UNTOLD_PARKS_MAX;
+use crate::parks::PENDING_PARKS_MAX;
 
 fn lane(shard: u32, tenant: &str) -> Lane {
     Lane {
@@ -12,8 +12,8 @@ fn lane(shard: u32, tenant: &str) -> Lane {
     }
 }
 
-impl World {
-    fn words(&mut self, address: &str, room: usize) -> Vec<v1::DestinationBusy> {
+impl Harness {
+    fn busy_hints(&mut self, address: &str, room: usize) -> Vec<v1::DestinationBusy> {
         let hints = self.leases.hints(address, room, self.now);
         let word = |effect: Effect| match effect {
             Effect::Send(_, Request::Busy(busy)) => busy,
@@ -24,8 +24,8 @@ impl World {
 }
 
 #[test]
-fn a_park_is_told_once_and_to_its_shards_leader_only() {
-    let mut world = World::open();
+fn park_is_sent_once_to_shard_leader_only() {
+    let mut world = Harness::open();
     let leaders = [(0, Some(QUEUE.to_owned())), (1, Some(OTHER.to_owned()))];
     world.leases.topology(&leaders, 2);
     world.link(OTHER);
@@ -35,7 +35,7 @@ fn a_park_is_told_once_and_to_its_shards_leader_only() {
     };
     world.leases.park(lane(1, "news"), Some(full));
     world.leases.park(lane(9, "news"), Some(pause(SECOND)));
-    assert!(world.words(QUEUE, 9).is_empty());
+    assert!(world.busy_hints(QUEUE, 9).is_empty());
     let told = v1::DestinationBusy {
         destination: "big.example".into(),
         for_ms: 2_000,
@@ -47,15 +47,15 @@ fn a_park_is_told_once_and_to_its_shards_leader_only() {
             class: "bulk".into(),
         }),
     };
-    assert_eq!(world.words(OTHER, 9), [told]);
+    assert_eq!(world.busy_hints(OTHER, 9), [told]);
     assert!(world.leases.links[OTHER].parks.is_empty());
     world.link(OTHER);
-    assert!(world.words(OTHER, 9).is_empty());
+    assert!(world.busy_hints(OTHER, 9).is_empty());
 }
 
 #[test]
-fn the_latest_word_for_a_lane_counts_and_waits_for_room() {
-    let mut world = World::open();
+fn latest_lane_hint_wins_and_waits_for_capacity() {
+    let mut world = Harness::open();
     world.leases.park(lane(0, "news"), Some(pause(SECOND)));
     world.leases.park(lane(0, "shop"), None);
     world.leases.park(lane(0, "news"), None);
@@ -66,13 +66,13 @@ fn the_latest_word_for_a_lane_counts_and_waits_for_room() {
 
 #[test]
 fn parks_that_wait_are_bounded_and_leave_room_for_wakes() {
-    let mut world = World::open();
-    for n in 0..=UNTOLD_PARKS_MAX {
+    let mut world = Harness::open();
+    for n in 0..=PENDING_PARKS_MAX {
         let lane = lane(0, &n.to_string());
         world.leases.park(lane, Some(pause(SECOND)));
     }
     world.leases.park(lane(0, "news"), None);
-    let words = world.words(QUEUE, usize::MAX);
-    assert_eq!(words.len(), UNTOLD_PARKS_MAX + 1);
-    assert_eq!(words[UNTOLD_PARKS_MAX].for_ms, 0);
+    let busy_hints = world.busy_hints(QUEUE, usize::MAX);
+    assert_eq!(busy_hints.len(), PENDING_PARKS_MAX + 1);
+    assert_eq!(busy_hints[PENDING_PARKS_MAX].for_ms, 0);
 }

@@ -3,7 +3,7 @@
 //! Mail readers disagree about malformed fields, so the address that we check may not be the one
 //! that they show. Only fields that every reader reads alike are accepted here.
 
-use super::{closed, has_encoded_word};
+use super::{find_closing_delimiter, has_encoded_word};
 use crate::Mailbox;
 use crate::header::field_name;
 
@@ -41,7 +41,7 @@ impl Authors {
     ///
     /// # Errors
     /// See [`AuthorError`].
-    pub fn of_header(block: &[u8]) -> Result<Authors, AuthorError> {
+    pub fn from_header(block: &[u8]) -> Result<Authors, AuthorError> {
         let mut authors = Authors::default();
         for field in fields(block) {
             let name = field_name(field).unwrap_or_default();
@@ -145,7 +145,7 @@ impl<'a> Lexer<'a> {
         if !*searches || !text.starts_with(opens) {
             return None;
         }
-        let end = closed(text, opens, closes);
+        let end = find_closing_delimiter(text, opens, closes);
         *searches = end.is_some();
         self.has_hidden_at |= text[..end?].contains('@');
         end
@@ -244,13 +244,13 @@ mod tests {
 
     /// The addresses that a header claims, in which `|` stands for CRLF.
     fn claimed(header: &str) -> Result<String, AuthorError> {
-        let authors = Authors::of_header(header.replace('|', "\r\n").as_bytes())?;
+        let authors = Authors::from_header(header.replace('|', "\r\n").as_bytes())?;
         let all: Vec<String> = authors.all().map(String::from).collect();
         Ok(all.join(" "))
     }
 
     #[test]
-    fn the_ways_that_programs_write_one_author_are_accepted() {
+    fn accepts_common_single_author_forms() {
         for value in [
             "a@shop.example",
             "< a@Shop.Example >",
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_readers_read_differently_is_refused() {
+    fn rejects_ambiguous_fields() {
         for value in [
             "",
             "Ann",

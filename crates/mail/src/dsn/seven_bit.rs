@@ -8,12 +8,12 @@ const LINE_BYTES_MAX: usize = 998;
 /// section 6.7).
 const COLUMNS: usize = 76;
 /// Signs of an encoded word, which has 75 with its marks (RFC 2047 section 2).
-const ENCODED_SIGNS: usize = 60;
+const ENCODED_WORD_CHARS_MAX: usize = 60;
 /// Octets of a word that is not broken: shorter than a line with the longest name of a field before it.
 const WORD_BYTES_MAX: usize = 900;
 
 /// The content can stand in a message as it is: short lines of ASCII, each with its CRLF.
-pub(super) fn is_plain(content: &[u8]) -> bool {
+pub(super) fn is_seven_bit_clean(content: &[u8]) -> bool {
     let mut lines = content.split(|b| *b == b'\n').peekable();
     while let Some(line) = lines.next() {
         let text = match lines.peek() {
@@ -69,25 +69,31 @@ pub(super) fn quoted_printable(content: &[u8], out: &mut String) {
 pub(super) fn encoded_words(text: &str) -> String {
     let mut words = vec![String::new()];
     for c in text.chars() {
-        let mut signs = String::new();
-        for octet in c.encode_utf8(&mut [0; 4]).bytes() {
-            match octet {
-                b' ' => signs.push('_'),
-                octet if octet.is_ascii_alphanumeric() => signs.push(char::from(octet)),
-                octet => _ = write!(signs, "={octet:02X}"),
+        let mut encoded = String::new();
+        for byte in c.encode_utf8(&mut [0; 4]).bytes() {
+            match byte {
+                b' ' => encoded.push('_'),
+                byte if byte.is_ascii_alphanumeric() => encoded.push(char::from(byte)),
+                byte => _ = write!(encoded, "={byte:02X}"),
             }
         }
         match words.last_mut() {
-            Some(last) if last.len() + signs.len() <= ENCODED_SIGNS => last.push_str(&signs),
-            _ => words.push(signs),
+            Some(last) if last.len() + encoded.len() <= ENCODED_WORD_CHARS_MAX => {
+                last.push_str(&encoded)
+            }
+            _ => words.push(encoded),
         }
     }
-    let words = words.iter().map(|signs| format!("=?utf-8?q?{signs}?="));
+    let words = words.iter().map(|encoded| format!("=?utf-8?q?{encoded}?="));
     words.collect::<Vec<_>>().join(" ")
 }
 
 /// A header field of these words, folded where it gets long. A word longer than a line can be is broken.
-pub(super) fn field<'a>(out: &mut String, name: &str, words: impl IntoIterator<Item = &'a str>) {
+pub(super) fn write_field<'a>(
+    out: &mut String,
+    name: &str,
+    words: impl IntoIterator<Item = &'a str>,
+) {
     let _ = write!(out, "{name}:");
     let (mut column, mut first) = (name.len() + 1, true);
     for mut word in words {
@@ -107,12 +113,12 @@ pub(super) fn field<'a>(out: &mut String, name: &str, words: impl IntoIterator<I
 }
 
 /// An address for `utf-8;` in a part of seven bits: `utf-8-addr-xtext` of RFC 6533 section 3.
-pub(super) fn address(text: &str) -> String {
+pub(super) fn encode_address(text: &str) -> String {
     escape(text, |c| c.is_ascii_graphic() && !"\\+=".contains(c))
 }
 
 /// What a host said, with the characters that are not ASCII in the same form.
-pub(super) fn words(text: &str) -> String {
+pub(super) fn escape_non_ascii(text: &str) -> String {
     escape(text, |c| c.is_ascii())
 }
 
@@ -148,7 +154,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn quoted_printable_gives_back_every_octet_in_short_lines(
+        fn quoted_printable_round_trips_with_short_lines(
             pieces in proptest::collection::vec(prop_oneof![
                 Just(b"\r\n".to_vec()), Just(b" ".to_vec()), Just(b"=".to_vec()), Just(b"\r".to_vec()), Just("ü€".as_bytes().to_vec()),
                 proptest::collection::vec(any::<u8>(), 0..80), Just(b"word word".to_vec()), Just(vec![b'x'; 75]),
@@ -158,7 +164,7 @@ mod tests {
             let mut text = String::new();
             quoted_printable(&content, &mut text);
             prop_assert_eq!(decode(&text), content);
-            prop_assert!(is_plain(text.as_bytes()));
+            prop_assert!(is_seven_bit_clean(text.as_bytes()));
             for line in text.split("\r\n") {
                 prop_assert!(line.len() <= COLUMNS && !line.ends_with([' ', '\t']), "{:?}", line);
             }
@@ -166,22 +172,22 @@ mod tests {
     }
 
     #[test]
-    fn what_a_hop_could_refuse_is_not_plain() {
+    fn detects_content_that_is_not_seven_bit_clean() {
         for plain in ["", "a", "a: b\r\n", "a: b\r\n\r\n"] {
-            assert!(is_plain(plain.as_bytes()), "{plain:?}");
+            assert!(is_seven_bit_clean(plain.as_bytes()), "{plain:?}");
         }
         let long = "x".repeat(LINE_BYTES_MAX + 1);
         for other in ["ü\r\n", "a\nb\r\n", "a\rb\r\n", "a\0\r\n", "a\r", &long] {
-            assert!(!is_plain(other.as_bytes()), "{other:?}");
+            assert!(!is_seven_bit_clean(other.as_bytes()), "{other:?}");
         }
-        assert!(is_plain(&long.as_bytes()[1..]));
+        assert!(is_seven_bit_clean(&long.as_bytes()[1..]));
     }
 
     #[test]
-    fn a_field_is_folded_between_words_and_within_the_longest() {
+    fn fields_fold_between_words_and_split_long_words() {
         let written = |words: &[&str]| {
             let mut out = String::new();
-            field(&mut out, "Name", words.iter().copied());
+            write_field(&mut out, "Name", words.iter().copied());
             out
         };
         assert_eq!(written(&["a", "b"]), "Name: a b\r\n");
@@ -191,16 +197,19 @@ mod tests {
             format!("Name: {word}\r\n {word}\r\n")
         );
         let endless = written(&[&"y".repeat(5000)]);
-        assert!(is_plain(endless.as_bytes()));
+        assert!(is_seven_bit_clean(endless.as_bytes()));
         assert_eq!(endless.matches('y').count(), 5000);
     }
 
     #[test]
-    fn characters_that_are_not_ascii_are_written_by_their_numbers() {
+    fn non_ascii_is_escaped_as_code_points() {
         assert_eq!(
-            address("ü+a=b@x.example"),
+            encode_address("ü+a=b@x.example"),
             "\\x{FC}\\x{2B}a\\x{3D}b@x.example"
         );
-        assert_eq!(words("5.1.1 Größe = 1"), "5.1.1 Gr\\x{F6}\\x{DF}e = 1");
+        assert_eq!(
+            escape_non_ascii("5.1.1 Größe = 1"),
+            "5.1.1 Gr\\x{F6}\\x{DF}e = 1"
+        );
     }
 }

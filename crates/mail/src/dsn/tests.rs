@@ -17,9 +17,9 @@ fn recipient(address: &str) -> ReportedRecipient<'_> {
     }
 }
 
-fn report<'a>(recipients: &'a [ReportedRecipient<'a>], original_header: &'a [u8]) -> Report<'a> {
-    Report {
-        action: Action::Failed,
+fn report<'a>(recipients: &'a [ReportedRecipient<'a>], original_header: &'a [u8]) -> Dsn<'a> {
+    Dsn {
+        action: DsnAction::Failed,
         reporting_mta: "mx.example.org",
         id: "01ARZ3NDEKTSV4RRFFQ69G5FAV",
         now_millis: 1_700_000_100_000,
@@ -34,13 +34,13 @@ fn report<'a>(recipients: &'a [ReportedRecipient<'a>], original_header: &'a [u8]
 }
 
 #[test]
-fn a_sender_gets_its_own_names_back_and_the_message_where_it_wants_that() {
+fn dsn_includes_envid_orcpt_and_requested_content() {
     let recipients = [ReportedRecipient {
         original: "rfc822;bob@old.example",
         ..recipient("a@example.net")
     }];
-    let told = |content| {
-        let composed = Report {
+    let compose = |content| {
+        let composed = Dsn {
             original_content: Some(content),
             envelope_id: "order 7",
             ..report(&recipients, b"Subject: hi\r\n\r\n")
@@ -48,7 +48,7 @@ fn a_sender_gets_its_own_names_back_and_the_message_where_it_wants_that() {
         .compose();
         String::from_utf8(composed.bytes).unwrap()
     };
-    let text = told(b"one\r\ntwo\r\n");
+    let text = compose(b"one\r\ntwo\r\n");
     assert!(text.contains("\r\nOriginal-Envelope-Id: order 7\r\n"));
     assert!(text.contains(
         "\r\nOriginal-Recipient: rfc822;bob@old.example\r\nFinal-Recipient: rfc822; a@example.net\r\n"
@@ -56,19 +56,19 @@ fn a_sender_gets_its_own_names_back_and_the_message_where_it_wants_that() {
     let message = "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 7bit\r\n\r\nSubject: hi\r\n\r\none\r\ntwo\r\n";
     assert!(text.contains(message), "{text}");
     // Eight bits may stand in no such part, and a report must reach its reader.
-    let text = told("gr\u{fc}n\r\n".as_bytes());
+    let text = compose("gr\u{fc}n\r\n".as_bytes());
     assert!(text.is_ascii() && text.contains("text/rfc822-headers"));
 }
 
 #[test]
-fn what_another_server_took_and_tells_nobody_of_is_relayed() {
+fn composes_relayed_dsn() {
     let recipients = [ReportedRecipient {
         status: EnhancedCode::new(2, 6, 0),
         reply: Some((250, "ok")),
         ..recipient("a@example.net")
     }];
-    let composed = Report {
-        action: Action::Relayed,
+    let composed = Dsn {
+        action: DsnAction::Relayed,
         ..report(&recipients, b"")
     }
     .compose();
@@ -78,7 +78,7 @@ fn what_another_server_took_and_tells_nobody_of_is_relayed() {
 }
 
 #[test]
-fn a_failure_is_told_in_seven_bits_to_people_and_programs() {
+fn bounce_is_seven_bit_with_text_and_status_parts() {
     let recipients = [recipient("a@example.net")];
     let composed = report(&recipients, b"Subject: hi\r\n\r\n").compose();
     let text = String::from_utf8(composed.bytes).unwrap();
@@ -112,7 +112,7 @@ fn a_failure_is_told_in_seven_bits_to_people_and_programs() {
 }
 
 /// The parts as another program reads them: type, and decoded text.
-fn read(composed: &Composed) -> Vec<(String, String)> {
+fn read(composed: &ComposedDsn) -> Vec<(String, String)> {
     let message = MessageParser::default().parse(&composed.bytes).unwrap();
     let parts = message.parts[1..].iter().map(|part| {
         let kind = part.content_type().unwrap();
@@ -125,7 +125,7 @@ fn read(composed: &Composed) -> Vec<(String, String)> {
 
 /// A report that quoted an umlaut wanted 8BITMIME, and was lost where the sender's host has none.
 #[test]
-fn whatever_is_quoted_the_report_has_seven_bits_and_short_lines() {
+fn dsn_is_seven_bit_with_short_lines_for_any_input() {
     let recipients = [ReportedRecipient {
         reply: Some((
             550,
@@ -150,24 +150,24 @@ fn whatever_is_quoted_the_report_has_seven_bits_and_short_lines() {
             "text/rfc822-headers"
         ]
     );
-    for said in ["<jürgen@example.net>:", "Größe überschritten"] {
-        assert!(parts[0].1.contains(said), "{}", parts[0].1);
+    for expected_text in ["<jürgen@example.net>:", "Größe überschritten"] {
+        assert!(parts[0].1.contains(expected_text), "{}", parts[0].1);
     }
     let status = parts[1].1.replace("\r\n ", " ");
-    for said in [
+    for expected_text in [
         "Final-Recipient: utf-8; j\\x{FC}rgen@example.net\r\n",
         "Diagnostic-Code: smtp; 550 5.1.1 Gr\\x{F6}\\x{DF}e \\x{FC}berschritten,",
     ] {
-        assert!(status.contains(said), "{status}");
+        assert!(status.contains(expected_text), "{status}");
     }
     assert_eq!(parts[2].1.trim_end(), header.trim_end());
 }
 
 #[test]
-fn a_report_belongs_to_its_message_and_says_how_long_it_was_tried() {
+fn dsn_references_original_and_states_queue_time() {
     let recipients = [recipient("a@example.net")];
     let of = |header: &[u8], days: u64| {
-        let report = Report {
+        let report = Dsn {
             now_millis: 1_700_000_000_000 + days * 86_400_000,
             ..report(&recipients, header)
         };
@@ -177,13 +177,16 @@ fn a_report_belongs_to_its_message_and_says_how_long_it_was_tried() {
         b"Message-ID: <1@shop.example>\r\nSubject: Order\r\n 17\r\n",
         5,
     );
-    for said in [
+    for expected_text in [
         "\r\nSubject: Undelivered mail: Order 17\r\n",
         "\r\nIn-Reply-To: <1@shop.example>\r\nReferences: <1@shop.example>\r\n",
         "22:13:20 +0000, 5 days ago.\r\n",
         "ask postmaster@mx.example.org\r\n",
     ] {
-        assert!(text.contains(said), "{said} is missing in\n{text}");
+        assert!(
+            text.contains(expected_text),
+            "{expected_text} is missing in\n{text}"
+        );
     }
     let word = "=?utf-8?b?5L2g5aW95L2g5aW95L2g5aW95L2g5aW95L2g5aW95L2g5aW9?=";
     let text = of(
@@ -223,7 +226,7 @@ fn a_report_belongs_to_its_message_and_says_how_long_it_was_tried() {
 }
 
 #[test]
-fn octets_that_are_no_text_come_back_as_they_were() {
+fn invalid_utf8_header_bytes_are_preserved() {
     let recipients = [recipient("a@example.net")];
     let composed = report(&recipients, b"Subject: Gr\xfc\xdfe\r\nX: a\0b\rc\r\n").compose();
     let text = String::from_utf8(composed.bytes).unwrap();
@@ -233,9 +236,9 @@ fn octets_that_are_no_text_come_back_as_they_were() {
 }
 
 #[test]
-fn only_the_address_that_it_goes_to_can_make_a_report_want_smtputf8() {
+fn only_non_ascii_return_path_requires_smtputf8() {
     let recipients = [recipient("ü@example.net")];
-    let composed = Report {
+    let composed = Dsn {
         return_path: "ö@example.com",
         ..report(&recipients, b"")
     }
@@ -246,7 +249,7 @@ fn only_the_address_that_it_goes_to_can_make_a_report_want_smtputf8() {
 }
 
 #[test]
-fn a_delay_says_until_when_and_has_class_four() {
+fn delay_dsn_has_retry_deadline_and_class_four() {
     let recipients = [ReportedRecipient {
         reply: None,
         reason: "no host answers",
@@ -254,8 +257,8 @@ fn a_delay_says_until_when_and_has_class_four() {
         last_attempt_millis: None,
         ..recipient("a@example.net")
     }];
-    let composed = Report {
-        action: Action::Delayed,
+    let composed = Dsn {
+        action: DsnAction::Delayed,
         ..report(&recipients, b"")
     }
     .compose();

@@ -30,7 +30,7 @@ pub(super) enum Step {
 
 impl Step {
     /// Its letter, the option that leaves it out, the option that leaves its reply out, and the stage of its macros.
-    fn traits(self) -> (u8, u32, u32, Option<Stage>) {
+    fn wire_info(self) -> (u8, u32, u32, Option<Stage>) {
         use option::*;
         match self {
             Step::Negotiate => (b'O', 0, 0, None),
@@ -52,21 +52,21 @@ impl Step {
 
 impl Conversation<'_> {
     /// The step after the present one.
-    pub(super) fn following(&self) -> Step {
+    pub(super) fn next_step(&self) -> Step {
         let next = match self.step {
             Step::Rcpt(number) => Step::Rcpt(number + 1),
             Step::Field(at) => Step::Field(at + self.message.field_at(at).map_or(0, |f| f.len())),
             Step::Body(at) => Step::Body(at + BODY_PACKET_BYTES_MAX),
-            _ => return self.following_kind(),
+            _ => return self.next_step_kind(),
         };
         match self.exists(next) {
             true => next,
-            false => self.following_kind(),
+            false => self.next_step_kind(),
         }
     }
 
     /// The first step after those of the present kind.
-    pub(super) fn following_kind(&self) -> Step {
+    pub(super) fn next_step_kind(&self) -> Step {
         let (next, otherwise) = match self.step {
             Step::Negotiate => return Step::Connect,
             Step::Connect => return Step::Helo,
@@ -101,7 +101,7 @@ impl Conversation<'_> {
 
     /// Writes the present step, as far as the milter wants it; true: a reply is due.
     pub(super) fn write_step(&self, out: &mut Vec<u8>) -> bool {
-        let (letter, unwanted, unanswered, stage) = self.step.traits();
+        let (letter, unwanted, unanswered, stage) = self.step.wire_info();
         if self.step == Step::Data && self.version < VERSION_WITH_DATA {
             return false;
         }
@@ -128,7 +128,7 @@ impl Conversation<'_> {
             Step::Rcpt(number) => self.session.envelope.recipients.get(number),
             _ => None,
         };
-        let names = own.unwrap_or(stage.usual());
+        let names = own.unwrap_or(stage.default_macros());
         macros::write(out, letter, names, self.session, recipient);
     }
 

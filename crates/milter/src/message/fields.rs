@@ -10,7 +10,7 @@ use crate::refusal;
 use crate::types::Error;
 
 #[derive(Debug, Default)]
-pub(super) struct Fields {
+pub(super) struct EditableHeader {
     /// Whole fields by their number; `None`: deleted.
     all: Vec<Option<Bytes>>,
     /// Their numbers, from the top of the header.
@@ -19,9 +19,9 @@ pub(super) struct Fields {
     by_name: HashMap<Vec<u8>, VecDeque<usize>>,
 }
 
-impl Fields {
-    pub fn of(message: &Message) -> Fields {
-        let mut fields = Fields::default();
+impl EditableHeader {
+    pub fn from_message(message: &Message) -> EditableHeader {
+        let mut fields = EditableHeader::default();
         let mut at = 0;
         while let Some(field) = message.field_at(at) {
             at += field.len();
@@ -65,7 +65,7 @@ impl Fields {
         let number = self.all.len();
         let is_named =
             |other: &[u8]| field_name(other).is_some_and(|it| it.eq_ignore_ascii_case(&name));
-        let (at, namesakes) = if index >= self.order.len() {
+        let (at, same_name_before) = if index >= self.order.len() {
             (self.order.len(), usize::MAX)
         } else {
             let present = self.order.iter().enumerate();
@@ -76,7 +76,7 @@ impl Fields {
         };
         self.order.insert(at, number);
         let named = self.by_name.entry(name).or_default();
-        named.insert(namesakes.min(named.len()), number);
+        named.insert(same_name_before.min(named.len()), number);
         self.all.push(Some(field));
     }
 }

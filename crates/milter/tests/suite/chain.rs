@@ -24,16 +24,16 @@ async fn each_milter_sees_the_changes_before_it_also_over_a_unix_socket() {
             .serve(listener.accept().await.unwrap().0)
             .await
     };
-    let heard = tokio::spawn(serve);
+    let received = tokio::spawn(serve);
     let first = adds("A\0a\0").start().await.0;
     let second = milter_at(&format!("unix:{}", path.display()));
     let filtered = filter(&[first, second], "X: y\r\n\r\n").await;
     assert_eq!(text(&filtered.message), "X: y\r\nA: a\r\nB: b\r\n\r\n");
-    assert!(heard.await.unwrap().contains(&"LA|a|".into()));
+    assert!(received.await.unwrap().contains(&"LA|a|".into()));
 }
 
 #[tokio::test]
-async fn a_quarantine_lets_the_chain_go_on_and_a_refusal_ends_it() {
+async fn quarantine_continues_chain_and_rejection_ends_it() {
     let holds = Script::default().on("E", &[packet(b'q', "a\nvirus\0"), packet(b'a', "")]);
     let chain = [
         holds.clone().start().await.0,
@@ -51,12 +51,12 @@ async fn a_quarantine_lets_the_chain_go_on_and_a_refusal_ends_it() {
     }
     let filtered = filter(&chain, CONTENT).await;
     assert_eq!(filtered.verdict, Verdict::Refuse(Reply::filter_rejected()));
-    let words: Vec<_> = filtered.runs.iter().map(|run| run.word()).collect();
+    let words: Vec<_> = filtered.runs.iter().map(|run| run.metric_label()).collect();
     assert_eq!(words, ["hold", "reject"]);
 }
 
 #[tokio::test]
-async fn what_is_declared_happens_when_a_milter_is_away() {
+async fn failure_policy_applies_to_unreachable_milter() {
     let folder = tempfile::tempdir().unwrap();
     for (on_failure, verdict, goes_on) in [
         (
@@ -93,7 +93,7 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
             [packet(b'h', "A\0a\0"), sent, packet(b'a', "")].concat(),
         )
     };
-    let long = |octets| packet(b'h', format!("X\0{}\0", "x".repeat(octets)));
+    let long = |length| packet(b'h', format!("X\0{}\0", "x".repeat(length)));
     let half = packet(b'b', vec![b'\n'; BYTES_MAX as usize / 2 + 1]);
     let leaves = vec![Act::Send(packet(b'h', "A\0a\0")), Act::Close];
     for (script, error) in [
@@ -125,8 +125,8 @@ async fn a_milter_that_breaks_the_protocol_changes_nothing() {
         (at_end(half.clone()), "a body"),
     ] {
         let (filtered, _) = script.play(CONTENT).await;
-        let said = filtered.runs[0].result.as_ref().unwrap_err().to_string();
-        assert!(said.contains(error), "{said}: not {error}");
+        let message = filtered.runs[0].result.as_ref().unwrap_err().to_string();
+        assert!(message.contains(error), "{message}: not {error}");
         assert_eq!(
             filtered.verdict,
             Verdict::Refuse(Reply::filter_unavailable())

@@ -74,7 +74,7 @@ proptest! {
     })]
 
     #[test]
-    fn no_value_ends_its_field_and_no_line_end_stays_bare(value in "[\r\n \t.a:]{0,12}", body in "[\r\n.a]{0,12}") {
+    fn values_cannot_inject_fields_or_bare_line_endings(value in "[\r\n \t.a:]{0,12}", body in "[\r\n.a]{0,12}") {
         let add = Change::Insert { index: 0, name: "X".into(), value: value.into() };
         let message = Message::new("Y: z\r\n\r\n".into()).apply(&[add, Change::Body(body.into())]).unwrap();
         prop_assert!(is_canonical(&text(&message)));
@@ -84,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn changes_do_what_they_would_to_a_plain_list(steps in vec((0..4_u8, 1..6_u32, "[ab]"), 1..20)) {
+    fn header_changes_match_a_list_model(steps in vec((0..4_u8, 1..6_u32, "[ab]"), 1..20)) {
         let mut list = vec!["a:x\r\n".to_owned(), "b:x\r\n".into(), "a:y\r\n".into()];
         let message = Message::new(format!("{}\r\n", list.concat()).into());
         let mut changes = Vec::new();

@@ -11,14 +11,14 @@ use proptest::test_runner::RngSeed;
 use crate::scripted::{CONTENT, Script, envelope, negotiation, numbered, packet, session, text};
 
 /// The letters of what was heard, without macros.
-fn steps(heard: &[String]) -> String {
-    let letters = heard.iter().filter_map(|packet| packet.chars().next());
+fn steps(received: &[String]) -> String {
+    let letters = received.iter().filter_map(|packet| packet.chars().next());
     letters.filter(|letter| *letter != 'D').collect()
 }
 
 #[tokio::test]
-async fn a_milter_hears_the_whole_session() {
-    let (filtered, heard) = Script::default().play(CONTENT).await;
+async fn milter_receives_the_whole_session() {
+    let (filtered, received) = Script::default().play(CONTENT).await;
     let expected = [
         "O[0, 0, 0, 6, 0, 0, 1, 33, 0, 1f, ff, ff]",
         "DCj|mx.example.org|v|Postroad|_|unknown [192.0.2.1]|{daemon_name}|smtp|{client_addr}|192.0.2.1|\
@@ -43,7 +43,7 @@ async fn a_milter_hears_the_whole_session() {
         "E",
         "Q",
     ];
-    assert_eq!(heard, expected);
+    assert_eq!(received, expected);
     assert_eq!(
         (filtered.verdict, filtered.changed),
         (Verdict::Accept, false)
@@ -54,16 +54,16 @@ async fn a_milter_hears_the_whole_session() {
 /// It is no failure of the milter, which `onFailure: Accept` would let pass.
 #[tokio::test]
 async fn a_field_that_fits_no_packet_is_refused() {
-    let content = |octets: usize| format!("X:{}\r\n{CONTENT}", "a".repeat(octets - 4));
+    let content = |length: usize| format!("X:{}\r\n{CONTENT}", "a".repeat(length - 4));
     let (filtered, _) = Script::default().play(&content(FIELD_BYTES_MAX)).await;
     assert_eq!(filtered.verdict, Verdict::Accept);
 
     let larger = content(FIELD_BYTES_MAX + 1);
-    let (filtered, heard) = Script::default().play(&larger).await;
+    let (filtered, received) = Script::default().play(&larger).await;
     let text = "a header field has more than 65535 octets";
     let reply = Reply::header_too_large().with_text(text.to_owned());
     assert_eq!(filtered.verdict, Verdict::Refuse(reply));
-    assert_eq!(steps(&heard), "OCHMRRTQ");
+    assert_eq!(steps(&received), "OCHMRRTQ");
 
     let without_fields = Script::default().on("O", &[negotiation(6, 0x20, b"")]);
     let (filtered, _) = without_fields.play(&larger).await;
@@ -85,9 +85,13 @@ async fn negotiation_leaves_steps_and_replies_out() {
         (0x200, 'T'),
     ];
     for (option, letter) in unwanted {
-        let (_, heard) = with(6, option).play(CONTENT).await;
-        assert_eq!(steps(&heard), "OCHMRRTLLNBEQ".replace(letter, ""));
-        assert!(heard.iter().any(|packet| packet.contains("{auth_authen}")));
+        let (_, received) = with(6, option).play(CONTENT).await;
+        assert_eq!(steps(&received), "OCHMRRTLLNBEQ".replace(letter, ""));
+        assert!(
+            received
+                .iter()
+                .any(|packet| packet.contains("{auth_authen}"))
+        );
     }
     let unanswered = [
         (0x80, "L"),
@@ -101,8 +105,8 @@ async fn negotiation_leaves_steps_and_replies_out() {
     ];
     for (option, letter) in unanswered {
         let script = with(6, option).on(letter, &[]).on("E", &[packet(b'd', "")]);
-        let (filtered, heard) = script.play(CONTENT).await;
-        assert_eq!(steps(&heard), "OCHMRRTLLNBEQ");
+        let (filtered, received) = script.play(CONTENT).await;
+        assert_eq!(steps(&received), "OCHMRRTLLNBEQ");
         assert_eq!(filtered.verdict, Verdict::Discard);
     }
 }
@@ -110,32 +114,35 @@ async fn negotiation_leaves_steps_and_replies_out() {
 #[tokio::test]
 async fn a_milter_gets_the_macros_that_it_asks_for() {
     let asked = negotiation(6, 0, b"\0\0\0\x05{auth_authen}, {nothing} {j} {j}\0");
-    let (_, heard) = Script::default().on("O", &[asked]).play(CONTENT).await;
-    assert!(heard.contains(&"DE{auth_authen}|ann|{j}|mx.example.org|".into()));
+    let (_, received) = Script::default().on("O", &[asked]).play(CONTENT).await;
+    assert!(received.contains(&"DE{auth_authen}|ann|{j}|mx.example.org|".into()));
 }
 
 #[tokio::test]
-async fn the_leading_space_is_the_milters_if_it_wants_it() {
+async fn leading_space_option_is_honored() {
     for (options, heard_as, added) in [
         (0, "LFrom|a@example.com|", "X: y\r\n"),
         (0x10_0000, "LFrom| a@example.com|", "X:y\r\n"),
     ] {
         let script = Script::default().on("O", &[negotiation(6, options, b"")]);
         let script = script.on("E", &[numbered(b'i', 0, "X\0y\0"), packet(b'a', "")]);
-        let (filtered, heard) = script.play(CONTENT).await;
-        assert!(heard.contains(&heard_as.into()), "{heard:?}");
+        let (filtered, received) = script.play(CONTENT).await;
+        assert!(received.contains(&heard_as.into()), "{received:?}");
         assert_eq!(text(&filtered.message), format!("{added}{CONTENT}"));
     }
 }
 
 #[tokio::test]
-async fn a_body_comes_in_packets_until_the_milter_has_enough() {
+async fn body_is_sent_in_packets_until_skip() {
     let body = "a line\r\n".repeat(20_000);
     let content = format!("X: a\0b\r\n\r\n{body}");
-    let (_, heard) = Script::default().play(&content).await;
-    let parts: Vec<&str> = heard.iter().filter_map(|p| p.strip_prefix('B')).collect();
+    let (_, received) = Script::default().play(&content).await;
+    let parts: Vec<&str> = received
+        .iter()
+        .filter_map(|p| p.strip_prefix('B'))
+        .collect();
     assert!(parts.len() == 3 && parts[0].len() == 65_535 && parts.concat() == body);
-    assert!(heard.contains(&"LX|a b|".into()));
+    assert!(received.contains(&"LX|a b|".into()));
     let skips = Script::default().on("B", &[packet(b's', "")]);
     assert_eq!(steps(&skips.play(&content).await.1), "OCHMRRTLNBEQ");
     assert_eq!(steps(&Script::default().play("").await.1), "OCHMRRTNEQ");
@@ -151,15 +158,15 @@ async fn a_verdict_may_come_at_any_step() {
             (b't', Verdict::Refuse(Reply::filter_deferred())),
         ] {
             let script = Script::default().on(step, &[packet(letter, "")]);
-            let (filtered, heard) = script.play(CONTENT).await;
+            let (filtered, received) = script.play(CONTENT).await;
             assert_eq!(filtered.verdict, verdict);
-            assert!(steps(&heard).ends_with(&format!("{step}Q")));
+            assert!(steps(&received).ends_with(&format!("{step}Q")));
         }
     }
 }
 
-async fn refusal(step: &'static str, said: &str) -> String {
-    let script = Script::default().on(step, &[packet(b'y', said)]);
+async fn refusal(step: &'static str, milter_reply: &str) -> String {
+    let script = Script::default().on(step, &[packet(b'y', milter_reply)]);
     match script.play(CONTENT).await.0.verdict {
         Verdict::Refuse(reply) => String::from_utf8(reply.to_bytes()).unwrap(),
         other => panic!("{other:?}"),
@@ -167,8 +174,8 @@ async fn refusal(step: &'static str, said: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_milters_own_reply_is_passed_on_in_order() {
-    for (said, heard) in [
+async fn custom_reply_is_sanitized_and_forwarded() {
+    for (milter_reply, received) in [
         ("554 5.7.0 100%% spam\0", "554 5.7.0 100% spam\r\n"),
         (
             "451-4.3.2 a\r\n451 4.3.2 b\0",
@@ -182,7 +189,7 @@ async fn a_milters_own_reply_is_passed_on_in_order() {
         ),
         ("5 no\0", "550 5.7.1 rejected by a mail filter\r\n"),
     ] {
-        assert_eq!(refusal("E", said).await, heard);
+        assert_eq!(refusal("E", milter_reply).await, received);
     }
 }
 
@@ -218,7 +225,7 @@ proptest! {
     })]
 
     #[test]
-    fn any_packets_end_the_same_in_any_pieces(
+    fn result_is_independent_of_chunking(
         options in prop_oneof![Just(0xf_f080), 0..0x20_0000_u32],
         packets in vec(("[Ocspadrtyqhimbe+x]", "[\\x00\\x00\\x015a\r\n]{0,12}"), 0..8),
         piece in 1..20_usize,

@@ -20,14 +20,14 @@ const HEADER: &str = "From: a@example.com\r\nTo:b@example.org\r\nSubject:  two\r
                       Date: Thu, 1 Jan 2026 00:00:00 +0000\r\nMessage-ID: <1@example.com>\r\n\r\n";
 
 /// A folder, and the programs that run in it. `DIR` in a file or a command line stands for its path.
-struct Place {
+struct Sandbox {
     folder: TempDir,
     children: Vec<Child>,
 }
 
-impl Place {
-    fn new() -> Place {
-        Place {
+impl Sandbox {
+    fn new() -> Sandbox {
+        Sandbox {
             folder: tempfile::tempdir().unwrap(),
             children: Vec::new(),
         }
@@ -73,7 +73,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Sandbox {
     fn drop(&mut self) {
         for child in &mut self.children {
             let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
@@ -85,7 +85,7 @@ impl Drop for Place {
 #[tokio::test]
 #[ignore = "needs rspamd"]
 async fn rspamd_marks_rewrites_and_rejects() {
-    let mut place = Place::new();
+    let mut place = Sandbox::new();
     // It wants a name server, and asks nothing of it without modules.
     let names = UdpSocket::bind("127.0.0.1:0").unwrap();
     let names = names.local_addr().unwrap();
@@ -137,14 +137,19 @@ async fn rspamd_marks_rewrites_and_rejects() {
         "{rewritten}"
     );
     let rejected = filter(&chain, &spam('X')).await;
-    assert_eq!(rejected.runs[0].word(), "reject", "{:?}", rejected.runs);
+    assert_eq!(
+        rejected.runs[0].metric_label(),
+        "reject",
+        "{:?}",
+        rejected.runs
+    );
 }
 
 /// The simple canonicalization (RFC 6376 section 3.4.1) forgives no octet that the milter was told otherwise than it stands in the message.
 #[tokio::test]
 #[ignore = "needs opendkim, openssl and dkimpy"]
 async fn what_opendkim_signs_verifies() {
-    let mut place = Place::new();
+    let mut place = Sandbox::new();
     place.run("openssl genrsa -out DIR/key 2048");
     let public = place.run("openssl rsa -in DIR/key -pubout");
     let public: String = public.lines().filter(|l| !l.starts_with('-')).collect();
@@ -177,7 +182,7 @@ async fn what_opendkim_signs_verifies() {
 #[tokio::test]
 #[ignore = "needs clamd and clamav-milter"]
 async fn clamav_marks_clean_mail_and_quarantines_the_rest() {
-    let mut place = Place::new();
+    let mut place = Sandbox::new();
     let pattern: String = "harmless pattern"
         .bytes()
         .map(|b| format!("{b:02x}"))

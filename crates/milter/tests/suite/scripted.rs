@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mail::{Envelope, Mailbox, ReversePath};
-use milter::{Address, Filtered, Milter, OnFailure, SessionInfo};
+use milter::{Address, ChainResult, Milter, OnFailure, SessionInfo};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -42,12 +42,12 @@ pub enum Act {
 pub struct Script(Vec<(&'static str, Vec<Act>)>);
 
 impl Script {
-    pub fn on(self, heard: &'static str, packets: &[Vec<u8>]) -> Script {
-        self.acts(heard, vec![Act::Send(packets.concat())])
+    pub fn on(self, prefix: &'static str, packets: &[Vec<u8>]) -> Script {
+        self.acts(prefix, vec![Act::Send(packets.concat())])
     }
 
-    pub fn acts(mut self, heard: &'static str, acts: Vec<Act>) -> Script {
-        self.0.push((heard, acts));
+    pub fn acts(mut self, prefix: &'static str, acts: Vec<Act>) -> Script {
+        self.0.push((prefix, acts));
         self
     }
 
@@ -61,7 +61,7 @@ impl Script {
 
     /// Each packet is noted as its letter and data, with `|` for NUL.
     pub async fn serve(self, mut socket: impl AsyncRead + AsyncWrite + Unpin) -> Vec<String> {
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         while let Ok(length) = socket.read_u32().await {
             let mut data = vec![0; length as usize];
             socket.read_exact(&mut data).await.unwrap();
@@ -73,7 +73,7 @@ impl Script {
                 (None, b'D' | b'Q') => Vec::new(),
                 (None, _) => vec![Act::Send(packet(b'c', ""))],
             };
-            heard.push(match data[0] {
+            received.push(match data[0] {
                 b'O' => format!("O{:x?}", &data[1..]),
                 _ => text,
             });
@@ -81,15 +81,15 @@ impl Script {
                 match act {
                     Act::Send(bytes) if socket.write_all(&bytes).await.is_ok() => {}
                     Act::Sleep(time) => tokio::time::sleep(time).await,
-                    Act::Send(_) | Act::Close => return heard,
+                    Act::Send(_) | Act::Close => return received,
                 }
             }
         }
-        heard
+        received
     }
 
     /// One message through this milter alone.
-    pub async fn play(self, content: &str) -> (Filtered, Vec<String>) {
+    pub async fn play(self, content: &str) -> (ChainResult, Vec<String>) {
         let (milter, task) = self.start().await;
         let filtered = filter(&[milter], content).await;
         (filtered, task.await.unwrap())
@@ -127,7 +127,7 @@ pub fn session(envelope: &Envelope) -> SessionInfo<'_> {
     }
 }
 
-pub async fn filter(chain: &[Milter], content: &str) -> Filtered {
+pub async fn filter(chain: &[Milter], content: &str) -> ChainResult {
     let content = Bytes::from(content.to_owned());
     milter::filter(chain, &session(&envelope()), content, BYTES_MAX).await
 }

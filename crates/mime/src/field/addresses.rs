@@ -116,13 +116,13 @@ fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
 /// Behind the sign that closes what `text` opens; comments stand in comments.
 fn closing(text: &[u8], closes: u8) -> Option<usize> {
     let (mut depth, mut quoted) = (1_usize, false);
-    for (at, octet) in text.iter().enumerate().skip(1) {
+    for (at, byte) in text.iter().enumerate().skip(1) {
         if std::mem::take(&mut quoted) {
             continue;
         }
-        match *octet {
+        match *byte {
             b'\\' => quoted = true,
-            octet if octet == closes => {
+            byte if byte == closes => {
                 depth -= 1;
                 if depth == 0 {
                     return Some(at + 1);
@@ -138,12 +138,12 @@ fn closing(text: &[u8], closes: u8) -> Option<usize> {
 /// Without the backslashes before signs, and without line ends.
 fn unquoted(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
-    let mut octets = text.iter().filter(|octet| !matches!(octet, b'\r' | b'\n'));
-    while let Some(octet) = octets.next() {
-        let plain = if *octet == b'\\' {
-            octets.next()
+    let mut bytes = text.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
+    while let Some(byte) = bytes.next() {
+        let plain = if *byte == b'\\' {
+            bytes.next()
         } else {
-            Some(octet)
+            Some(byte)
         };
         out.extend(plain);
     }

@@ -12,36 +12,36 @@ pub(super) const COLUMNS: usize = 76;
 pub(super) const WORD_BYTES_MAX: usize = 800;
 const BEGIN: &str = "=?utf-8?";
 /// Signs of an encoded word between its marks; a multiple of four, as base64 wants it.
-const WORD_SIGNS: usize = 60;
+const ENCODED_WORD_CHARS_MAX: usize = 60;
 
 /// The last place up to `at` that is not within a character of UTF-8.
 fn end_of_character(text: &[u8], at: usize) -> usize {
-    let is_within = |at: &usize| text.get(*at).is_some_and(|octet| octet >> 6 == 0b10);
+    let is_within = |at: &usize| text.get(*at).is_some_and(|byte| byte >> 6 == 0b10);
     let mut places = (at - 3..=at).rev();
     let found = places.find(|at| !is_within(at));
     found.unwrap_or(at).min(text.len())
 }
 
 /// What readers drop of the spaces beside an encoded word: all of them before another one, and else all but one.
-fn lost(space: &[u8], beside_encoded: bool) -> &str {
+fn dropped_spaces(space: &[u8], beside_encoded: bool) -> &str {
     let kept = usize::from(!beside_encoded);
     let lost = space.get(kept..).unwrap_or_default();
     std::str::from_utf8(lost).unwrap_or_default()
 }
 
 /// A field on its way.
-pub(crate) struct Line<'o> {
+pub(crate) struct FieldWriter<'o> {
     out: &'o mut Vec<u8>,
     column: usize,
     /// Nothing stands behind the name yet: the first word is not folded.
     first: bool,
 }
 
-impl<'o> Line<'o> {
-    pub(crate) fn begin(name: &[u8], out: &'o mut Vec<u8>) -> Line<'o> {
+impl<'o> FieldWriter<'o> {
+    pub(crate) fn begin(name: &[u8], out: &'o mut Vec<u8>) -> FieldWriter<'o> {
         out.extend_from_slice(name);
         out.push(b':');
-        Line {
+        FieldWriter {
             out,
             column: name.len() + 1,
             first: true,
@@ -96,7 +96,7 @@ impl<'o> Line<'o> {
                 Piece::Text { text, was_encoded } => (text, was_encoded),
             };
             if !(self.first || after_encoded && encoded) {
-                text.insert_str(0, lost(&space, after_encoded));
+                text.insert_str(0, dropped_spaces(&space, after_encoded));
             }
             let is_text = |next: &Token<'_>| matches!(next.piece, Piece::Text { .. });
             while let Some(next) = tokens.next_if(is_text) {
@@ -115,7 +115,7 @@ impl<'o> Line<'o> {
             if let Some(next) = tokens.peek() {
                 let before_encoded = matches!(next.piece, Piece::Encoded(_));
                 if !(encoded && before_encoded) {
-                    text.push_str(lost(&next.space, before_encoded));
+                    text.push_str(dropped_spaces(&next.space, before_encoded));
                 }
             }
             let in_comment = space.is_empty() && self.out.ends_with(b"(");
@@ -126,10 +126,10 @@ impl<'o> Line<'o> {
 
     /// Encodes a text, in as many words as it needs.
     fn text(&mut self, mut space: &[u8], text: &str) {
-        let stays = |octet: u8| octet.is_ascii_alphanumeric() || b"!*+-/ ".contains(&octet);
+        let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"!*+-/ ".contains(&byte);
         let width = |octets: &str| -> usize {
             let all = octets.bytes();
-            all.map(|octet| if stays(octet) { 1 } else { 3 }).sum()
+            all.map(|byte| if stays(byte) { 1 } else { 3 }).sum()
         };
         // Latin letters stay legible for those who see the source.
         let others = text.chars().filter(|c| *c >= '\u{250}').count();
@@ -147,7 +147,7 @@ impl<'o> Line<'o> {
                     true => signs + fits(&rest[end..next]),
                     false => fits(&rest[..next]),
                 };
-                if signs > WORD_SIGNS {
+                if signs > ENCODED_WORD_CHARS_MAX {
                     break;
                 }
                 end = next;
@@ -156,11 +156,11 @@ impl<'o> Line<'o> {
             let mut word = BEGIN.as_bytes().to_vec();
             if quoted {
                 word.extend_from_slice(b"q?");
-                for octet in now.bytes() {
-                    match octet {
+                for byte in now.bytes() {
+                    match byte {
                         b' ' => word.push(b'_'),
-                        octet if stays(octet) => word.push(octet),
-                        octet => escape(octet, &mut word),
+                        byte if stays(byte) => word.push(byte),
+                        byte => escape(byte, &mut word),
                     }
                 }
             } else {

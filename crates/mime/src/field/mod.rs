@@ -6,9 +6,9 @@ pub(crate) mod parameters;
 mod percent;
 pub(crate) mod words;
 
-use crate::Takes;
-use crate::header::{Field, is_too_much};
-use line::Line;
+use crate::NextHopSupport;
+use crate::header::{Field, needs_conversion};
+use line::FieldWriter;
 use words::Token;
 
 /// Fields of names and addresses.
@@ -80,13 +80,13 @@ pub(crate) fn rewrite(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
     if !is_one(&ADDRESSES) {
         return write(field, words::tokens(field.value, is_one(&TEXTS)), out);
     }
-    let everything = Takes {
+    let everything = NextHopSupport {
         utf8_header: true,
         eight_bit: true,
     };
     match addresses::tokens(field.value, forces_ascii) {
         Some(tokens) => write(field, tokens, out),
-        None if is_too_much(field.whole, everything) => {
+        None if needs_conversion(field.whole, everything) => {
             write(field, Token::plain(field.value), out)
         }
         None => out.extend_from_slice(field.whole),
@@ -94,7 +94,7 @@ pub(crate) fn rewrite(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
 }
 
 fn write<'t>(field: Field<'_>, tokens: impl Iterator<Item = Token<'t>>, out: &mut Vec<u8>) {
-    let mut line = Line::begin(field.name, out);
+    let mut line = FieldWriter::begin(field.name, out);
     line.tokens(tokens);
     line.end();
 }

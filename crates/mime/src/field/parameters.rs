@@ -3,23 +3,23 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::line::Line;
+use super::line::FieldWriter;
 use super::percent;
-use super::words::{self, guess};
+use super::words::{self, decode_unlabeled};
 use crate::PARAMETERS_MAX;
 use crate::header::Field;
 
 /// Octets of a parameter that is written as it stands.
 const PLAIN_BYTES_MAX: usize = 800;
 /// Signs of one section of a parameter that is written in several.
-const SECTION_SIGNS: usize = 54;
+const SECTION_CHARS: usize = 54;
 /// Bytes of a name that is repeated before each section. Names in use have fewer than 30.
 const NAME_BYTES_MAX: usize = 100;
 /// A section is at least this many times as long as its name, so repeating the name adds little.
 const SECTION_PER_NAME: usize = 4;
 
 /// Parameters with names of files.
-const FILES: [&str; 2] = ["name", "filename"];
+const FILE_NAME_PARAMETERS: [&str; 2] = ["name", "filename"];
 
 /// A parameter.
 #[derive(Debug)]
@@ -29,17 +29,17 @@ pub(crate) struct Parameter<'a> {
     /// Without its quotes.
     pub(crate) value: Cow<'a, [u8]>,
     /// As it stands.
-    whole: &'a [u8],
+    raw: &'a [u8],
 }
 
 /// The value before the parameters, in lower case, and these. `None`: they are more than
 /// [`PARAMETERS_MAX`].
 pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
-    let (first, mut rest) = cut(value);
+    let (first, mut rest) = split_parameter(value);
     let first = without_comment(first).to_ascii_lowercase();
     let mut all = Vec::new();
     while !rest.is_empty() {
-        let (whole, after) = cut(rest);
+        let (whole, after) = split_parameter(rest);
         rest = after;
         let whole = whole.trim_ascii();
         let Some(equals) = memchr::memchr(b'=', whole) else {
@@ -51,7 +51,10 @@ pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
         let name = String::from_utf8_lossy(whole[..equals].trim_ascii()).to_ascii_lowercase();
         let value = whole[equals + 1..].trim_ascii();
         // `Report (1).pdf` should stand in quotes, and has no comment.
-        let is_file = FILES.iter().any(|file| name.starts_with(file)) && !value.starts_with(b"\"");
+        let is_file = FILE_NAME_PARAMETERS
+            .iter()
+            .any(|file| name.starts_with(file))
+            && !value.starts_with(b"\"");
         all.push(Parameter {
             name,
             value: if is_file {
@@ -59,20 +62,20 @@ pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
             } else {
                 unquoted(value)
             },
-            whole,
+            raw: whole,
         });
     }
     Some((String::from_utf8_lossy(&first).into_owned(), all))
 }
 
 /// Up to the next semicolon that is in no quotes, and what follows it. It may be missing behind quotes: `name="x" size=1`.
-fn cut(text: &[u8]) -> (&[u8], &[u8]) {
+fn split_parameter(text: &[u8]) -> (&[u8], &[u8]) {
     let (mut quoted, mut escaped) = (false, false);
-    for (at, octet) in text.iter().enumerate() {
+    for (at, byte) in text.iter().enumerate() {
         if std::mem::take(&mut escaped) {
             continue;
         }
-        match octet {
+        match byte {
             b'"' if quoted && begins_parameter(&text[at + 1..]) => return text.split_at(at + 1),
             b'"' => quoted = !quoted,
             b'\\' if quoted => escaped = true,
@@ -101,14 +104,12 @@ fn unquoted(value: &[u8]) -> Cow<'_, [u8]> {
         return without_comment(value).into();
     };
     let mut out = Vec::with_capacity(inside.len());
-    let mut octets = inside
-        .iter()
-        .filter(|octet| !matches!(octet, b'\r' | b'\n'));
-    while let Some(octet) = octets.next() {
-        match octet {
+    let mut bytes = inside.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
+    while let Some(byte) = bytes.next() {
+        match byte {
             b'"' => break,
-            b'\\' => out.extend(octets.next()),
-            octet => out.push(*octet),
+            b'\\' => out.extend(bytes.next()),
+            byte => out.push(*byte),
         }
     }
     out.into()
@@ -116,13 +117,13 @@ fn unquoted(value: &[u8]) -> Cow<'_, [u8]> {
 
 /// Writes the field. Parameters that are not ASCII or too long get the form of RFC 2231; `charset` takes the place of a declared one.
 pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) {
-    let (first, _) = cut(field.value);
+    let (first, _) = split_parameter(field.value);
     let Some((_, parameters)) = read(field.value) else {
         return percent::write(field, out);
     };
-    let mut line = Line::begin(field.name, out);
+    let mut line = FieldWriter::begin(field.name, out);
     // What follows is put behind it without white space.
-    let mut waits = match (first.trim_ascii(), charset) {
+    let mut pending = match (first.trim_ascii(), charset) {
         (b"", Some(_)) => b"text/plain".to_vec(),
         (first, _) if first.is_ascii() => {
             let mut unfolded = Vec::with_capacity(first.len());
@@ -139,10 +140,10 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             Vec::new()
         }
     };
-    let mut next = |line: &mut Line<'_>, whole: Vec<u8>| {
-        waits.push(b';');
-        line.put(b" ", &waits);
-        waits = whole;
+    let mut next = |line: &mut FieldWriter<'_>, whole: Vec<u8>| {
+        pending.push(b';');
+        line.put(b" ", &pending);
+        pending = whole;
     };
     let mut joined = joined(&parameters);
     let extended = parameters.iter().filter_map(|one| one.name.split_once('*'));
@@ -161,7 +162,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             continue;
         }
         let whole: Vec<u8> = one
-            .whole
+            .raw
             .iter()
             .copied()
             .filter(|b| !matches!(b, b'\r' | b'\n'))
@@ -178,15 +179,15 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             next(&mut line, percent::escape(&whole).into_owned());
             continue;
         }
-        for section in sections(&name, &guess(&one.value)) {
+        for section in sections(&name, &decode_unlabeled(&one.value)) {
             next(&mut line, section.into_bytes());
         }
     }
     if let Some(charset) = charset {
         next(&mut line, format!("charset={charset}").into_bytes());
     }
-    if !waits.is_empty() {
-        line.put(b" ", &waits);
+    if !pending.is_empty() {
+        line.put(b" ", &pending);
     }
     line.end();
 }
@@ -213,8 +214,8 @@ fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String
         !is_ascii && !others.contains(name) && name.is_ascii() && name.len() <= NAME_BYTES_MAX
     });
     let value = |sections: BTreeMap<u32, &Parameter<'_>>| {
-        let octets: Vec<&[u8]> = sections.values().map(|one| &*one.value).collect();
-        Some(guess(&octets.concat()))
+        let bytes: Vec<&[u8]> = sections.values().map(|one| &*one.value).collect();
+        Some(decode_unlabeled(&bytes.concat()))
     };
     all.into_iter()
         .map(|(name, sections)| (name, value(sections)))
@@ -231,7 +232,7 @@ fn sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> +
             3 * c.len_utf8()
         }
     };
-    let width_max = SECTION_SIGNS.max(SECTION_PER_NAME * name.len());
+    let width_max = SECTION_CHARS.max(SECTION_PER_NAME * name.len());
     let mut rest = value;
     (0_usize..).map_while(move |number| {
         if number > 0 && rest.is_empty() {

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::line::Line;
+use super::line::FieldWriter;
 use super::words::split;
 use crate::encode::HEXADECIMAL;
 use crate::header::Field;
@@ -19,10 +19,10 @@ pub(crate) fn escape(text: &[u8]) -> Cow<'_, [u8]> {
         return text.into();
     }
     let mut out = Vec::with_capacity(2 * text.len());
-    for octet in text {
-        match octet {
-            octet if octet.is_ascii() => out.push(*octet),
-            octet => out.extend(encode(*octet)),
+    for byte in text {
+        match byte {
+            byte if byte.is_ascii() => out.push(*byte),
+            byte => out.extend(encode(*byte)),
         }
     }
     out.into()
@@ -30,7 +30,7 @@ pub(crate) fn escape(text: &[u8]) -> Cow<'_, [u8]> {
 
 /// The field, folded between its words, and between identifiers that stand side by side.
 pub(super) fn write(field: Field<'_>, out: &mut Vec<u8>) {
-    let mut line = Line::begin(field.name, out);
+    let mut line = FieldWriter::begin(field.name, out);
     for (space, word) in split(field.value) {
         let space = if space.iter().all(|b| *b == b' ') && space.len() < 40 {
             space

@@ -16,7 +16,7 @@ fn rewritten(field: &[u8]) -> String {
 }
 
 /// The text, or the names and addresses, as mail-parser reads them.
-fn understood(field: &[u8]) -> Vec<String> {
+fn parsed_values(field: &[u8]) -> Vec<String> {
     let message = [field, b"\r\nx\r\n"].concat();
     let message = MessageParser::default().parse(&message).unwrap();
     let one = message.headers().first().unwrap();
@@ -52,8 +52,8 @@ fn text_and_names_are_read_as_before() {
         let after = rewritten(field.as_bytes());
         assert!(after.is_ascii(), "{after}");
         assert_eq!(
-            understood(after.as_bytes()),
-            understood(field.as_bytes()),
+            parsed_values(after.as_bytes()),
+            parsed_values(field.as_bytes()),
             "{after}"
         );
         for line in after.split("\r\n").filter(|_| field.len() < 500) {
@@ -63,7 +63,7 @@ fn text_and_names_are_read_as_before() {
 }
 
 #[test]
-fn what_programs_read_gets_a_space_and_no_encoding() {
+fn machine_readable_fields_are_split_not_encoded() {
     let key = format!(
         "Autocrypt: addr=a@b.example; keydata={}\r\n",
         "QUJD".repeat(900)
@@ -80,27 +80,33 @@ fn what_programs_read_gets_a_space_and_no_encoding() {
     let several = format!("Subject: {one}{one} {one} =?utf-8?q?x?= =?utf-8?q?\u{fc}?=\r\n");
     let after = rewritten(several.as_bytes());
     assert_eq!(
-        understood(after.as_bytes()),
+        parsed_values(after.as_bytes()),
         ["ABC".repeat(600) + "x\u{fc}"]
     );
     let whole = format!("Subject: =?utf-8?B?{}w7w?=\r\n", "QUJD".repeat(600));
     let after = rewritten(whole.as_bytes());
-    assert_eq!(understood(after.as_bytes()), ["ABC".repeat(600) + "\u{fc}"]);
+    assert_eq!(
+        parsed_values(after.as_bytes()),
+        ["ABC".repeat(600) + "\u{fc}"]
+    );
 }
 
 #[test]
-fn what_declares_nothing_is_utf_8_or_else_windows_1252() {
+fn undeclared_charset_is_utf8_or_windows_1252() {
     let after = rewritten(b"Subject: \x80 f\xfcr Gr\xfc\xdfe\r\n");
     assert_eq!(
-        understood(after.as_bytes()),
+        parsed_values(after.as_bytes()),
         ["\u{20ac} f\u{fc}r Gr\u{fc}\u{df}e"]
     );
     let after = rewritten(b"From: M\xfcller <a@b.example>\r\n");
-    assert_eq!(understood(after.as_bytes()), ["M\u{fc}ller", "a@b.example"]);
+    assert_eq!(
+        parsed_values(after.as_bytes()),
+        ["M\u{fc}ller", "a@b.example"]
+    );
 }
 
 #[test]
-fn an_address_that_has_no_other_form_stays() {
+fn address_without_ascii_form_is_unchanged() {
     for (field, expected) in [
         (
             "To: J\u{fc}rgen <a@b\u{fc}cher.example>\r\n",
@@ -131,7 +137,10 @@ fn an_address_that_has_no_other_form_stays() {
     }
     let many = format!("To: {}\r\n", vec!["someone@b.example"; 300].join(","));
     let after = rewritten(many.as_bytes());
-    assert_eq!(understood(after.as_bytes()), understood(many.as_bytes()));
+    assert_eq!(
+        parsed_values(after.as_bytes()),
+        parsed_values(many.as_bytes())
+    );
     let ids = format!("References: {}\r\n", "<1@b.example>".repeat(300));
     assert_eq!(
         rewritten(ids.as_bytes()).matches("<1@b.example>").count(),
@@ -220,7 +229,7 @@ fn sections_with_an_odd_name_leave_other_parameters_alone() {
 mod any {
     use proptest::prelude::*;
 
-    use super::{rewritten, understood};
+    use super::{parsed_values, rewritten};
 
     /// The reader keeps or drops spaces between words by rules of its own.
     fn words(texts: &[String], space: &str) -> Vec<String> {
@@ -284,7 +293,7 @@ mod any {
             let field = format!("To: {}\r\n", all.join(", "));
             let after = rewritten(field.as_bytes());
             prop_assert!(after.is_ascii());
-            prop_assert_eq!(words(&understood(after.as_bytes()), ""), words(&understood(field.as_bytes()), ""), "{}\n{}", field, after);
+            prop_assert_eq!(words(&parsed_values(after.as_bytes()), ""), words(&parsed_values(field.as_bytes()), ""), "{}\n{}", field, after);
         }
 
         #[test]
@@ -292,7 +301,7 @@ mod any {
             let field = format!("Subject: {text}x\r\n");
             let after = rewritten(field.as_bytes());
             prop_assert!(after.is_ascii());
-            prop_assert_eq!(words(&understood(after.as_bytes()), " "), words(&understood(field.as_bytes()), " "), "{}\n{}", field, after);
+            prop_assert_eq!(words(&parsed_values(after.as_bytes()), " "), words(&parsed_values(field.as_bytes()), " "), "{}\n{}", field, after);
         }
     }
 }

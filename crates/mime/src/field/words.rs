@@ -37,9 +37,9 @@ pub(crate) enum Piece<'a> {
 
 impl Piece<'_> {
     /// What people wrote, and nobody encoded.
-    pub(crate) fn text(octets: &[u8]) -> Piece<'static> {
+    pub(crate) fn text(bytes: &[u8]) -> Piece<'static> {
         Piece::Text {
-            text: guess(octets),
+            text: decode_unlabeled(bytes),
             was_encoded: false,
         }
     }
@@ -77,11 +77,11 @@ pub(crate) fn split(value: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 }
 
 /// What people wrote, in UTF-8 or else in what most others used.
-pub(crate) fn guess(octets: &[u8]) -> String {
-    match std::str::from_utf8(octets) {
+pub(crate) fn decode_unlabeled(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
         Err(_) => WINDOWS_1252
-            .decode_without_bom_handling(octets)
+            .decode_without_bom_handling(bytes)
             .0
             .into_owned(),
     }
@@ -89,12 +89,12 @@ pub(crate) fn guess(octets: &[u8]) -> String {
 
 /// The words of a text. One that is too long for a line is encoded where people read it; programs would not understand that, and take a
 /// space in it instead.
-pub(crate) fn tokens(value: &[u8], for_people: bool) -> impl Iterator<Item = Token<'_>> {
-    split(value).map(move |(space, one)| Token::new(space, word(one, for_people)))
+pub(crate) fn tokens(value: &[u8], human_readable: bool) -> impl Iterator<Item = Token<'_>> {
+    split(value).map(move |(space, one)| Token::new(space, word(one, human_readable)))
 }
 
-pub(crate) fn word(word: &[u8], for_people: bool) -> Piece<'_> {
-    let stays = word.is_ascii() && (word.len() <= WORD_BYTES_MAX || !for_people);
+pub(crate) fn word(word: &[u8], human_readable: bool) -> Piece<'_> {
+    let stays = word.is_ascii() && (word.len() <= WORD_BYTES_MAX || !human_readable);
     let looks_encoded = word.starts_with(b"=?") && word.ends_with(b"?=") && word.len() > 4;
     match (looks_encoded, stays) {
         (true, true) => Piece::Encoded(word),
@@ -126,26 +126,26 @@ fn decode(word: &[u8]) -> Option<String> {
 /// Character set, encoding and signs.
 fn decode_one(inside: &[u8]) -> Option<String> {
     let mut parts = inside.splitn(3, |b| *b == b'?');
-    let (charset, encoding, signs) = (parts.next()?, parts.next()?, parts.next()?);
+    let (charset, encoding, payload) = (parts.next()?, parts.next()?, parts.next()?);
     let charset = charset.split(|b| *b == b'*').next()?;
-    let octets = match encoding {
-        b"b" | b"B" => LENIENT.decode(signs).ok()?,
-        b"q" | b"Q" => unquote(signs),
+    let bytes = match encoding {
+        b"b" | b"B" => LENIENT.decode(payload).ok()?,
+        b"q" | b"Q" => unquote(payload),
         _ => return None,
     };
-    let text = Encoding::for_label(charset)?.decode_without_bom_handling(&octets);
+    let text = Encoding::for_label(charset)?.decode_without_bom_handling(&bytes);
     Some(text.0.into_owned())
 }
 
-fn unquote(signs: &[u8]) -> Vec<u8> {
-    let (mut out, mut at) = (Vec::with_capacity(signs.len()), 0);
-    while let Some(sign) = signs.get(at) {
-        let digits = signs.get(at + 1..at + 3);
+fn unquote(payload: &[u8]) -> Vec<u8> {
+    let (mut out, mut at) = (Vec::with_capacity(payload.len()), 0);
+    while let Some(sign) = payload.get(at) {
+        let digits = payload.get(at + 1..at + 3);
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
-        let octet = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match (sign, octet) {
-            (b'=', Some(octet)) => {
-                out.push(octet);
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        match (sign, byte) {
+            (b'=', Some(byte)) => {
+                out.push(byte);
                 at += 2;
             }
             (b'_', _) => out.push(b' '),

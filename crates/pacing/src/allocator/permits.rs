@@ -8,20 +8,20 @@ use std::time::Instant;
 use proto::v1;
 
 use super::site::Site;
-use crate::fair::AGE_EVERY;
-use crate::key::Keys;
-use crate::turns::Turns;
+use crate::fair::AGING_INTERVAL;
+use crate::key::LimitStates;
+use crate::turns::FairScheduler;
 
 /// What the order of permits remembers beside each limit's turns.
 #[derive(Debug, Default)]
-pub(super) struct Order {
+pub(super) struct PermitScheduler {
     /// Between tenants that wait at different limits.
-    turns: Turns,
+    turns: FairScheduler,
     granted: u32,
 }
 
 /// The flows of one tenant that take their turns at one limit, best first. Each is a site and a place among its flows.
-struct Line {
+struct TenantQueue {
     key: Option<Arc<str>>,
     tenant: String,
     flows: VecDeque<(usize, usize)>,
@@ -30,18 +30,18 @@ struct Line {
 }
 
 /// Hands out all permits that are due. Gives when the next one is, where that is a matter of time.
-pub(super) fn allot(
+pub(super) fn allocate(
     sites: &mut [&mut Site],
-    keys: &mut Keys,
-    order: &mut Order,
+    keys: &mut LimitStates,
+    order: &mut PermitScheduler,
     now: Instant,
 ) -> Option<Instant> {
     let mut lines = lines(sites, keys, order);
     let mut next: Option<Instant> = None;
     // Limits that are due, and are kept for a better message whose other limits are due in a moment.
-    let mut kept: HashSet<String> = HashSet::new();
+    let mut reserved: HashSet<String> = HashSet::new();
     while !lines.is_empty() {
-        measure(&mut lines, keys, order);
+        update_leads(&mut lines, keys, order);
         lines.sort_by_key(|line| Reverse(line.lead));
         // A grant makes no other flow due, so those that are not drop out of this run.
         while let Some(line) = lines.last_mut() {
@@ -50,7 +50,7 @@ pub(super) fn allot(
                 continue;
             };
             let (site, flow) = (&*sites[at], &sites[at].demand.flows[place]);
-            if !asks(site, flow) || site.keys_of(flow).any(|name| kept.contains(name)) {
+            if !needs_permit(site, flow) || site.keys_of(flow).any(|name| reserved.contains(name)) {
                 continue;
             }
             let Some(due) = due(site, flow, keys, now) else {
@@ -58,17 +58,17 @@ pub(super) fn allot(
             };
             if due > now {
                 next = Some(next.map_or(due, |next| next.min(due)));
-                let is_spared = |name: &&str| {
+                let should_reserve = |name: &&str| {
                     let key = keys.get(*name);
                     key.is_some_and(|key| key.due(now) == Some(now) && due <= now + key.interval())
                 };
-                kept.extend(site.keys_of(flow).filter(is_spared).map(str::to_owned));
+                reserved.extend(site.keys_of(flow).filter(should_reserve).map(str::to_owned));
                 continue;
             }
             if let Some(key) = line.key.as_ref().and_then(|name| keys.get_mut(name)) {
-                key.turns.served(&flow.tenant, flow.weight);
+                key.turns.charge(&flow.tenant, flow.weight);
             }
-            order.turns.served(&flow.tenant, flow.weight);
+            order.turns.charge(&flow.tenant, flow.weight);
             order.granted = order.granted.wrapping_add(1);
             grant(sites[at], place, keys, now);
             line.flows.push_back((at, place));
@@ -78,16 +78,16 @@ pub(super) fn allot(
     next
 }
 
-fn asks(site: &Site, flow: &v1::FlowDemand) -> bool {
+fn needs_permit(site: &Site, flow: &v1::FlowDemand) -> bool {
     flow.metered && flow.waiting > site.outstanding_of(flow) && site.free_connections() > 0
 }
 
-fn lines(sites: &[&mut Site], keys: &Keys, order: &Order) -> Vec<Line> {
+fn lines(sites: &[&mut Site], keys: &LimitStates, order: &PermitScheduler) -> Vec<TenantQueue> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    let is_by_age = order.granted % AGE_EVERY == AGE_EVERY - 1;
+    let is_by_age = order.granted % AGING_INTERVAL == AGING_INTERVAL - 1;
     for (at, site) in sites.iter().enumerate().filter(|(_, site)| site.is_live) {
         let flows = site.demand.flows.iter().enumerate();
-        for (place, flow) in flows.filter(|(_, flow)| asks(site, flow)) {
+        for (place, flow) in flows.filter(|(_, flow)| needs_permit(site, flow)) {
             // Tenants take turns at the limit with the lowest rate.
             let interval = |name: &&Arc<str>| keys.get(*name).map(|key| key.interval());
             let key = site.keys.iter().max_by_key(interval);
@@ -103,7 +103,7 @@ fn lines(sites: &[&mut Site], keys: &Keys, order: &Order) -> Vec<Line> {
     all.iter_mut().for_each(|(_, flows)| flows.sort());
     // Of lines with equal leads the last one goes first.
     all.sort_by_key(|(_, flows)| Reverse(flows[0].0));
-    let lines = all.into_iter().map(|((key, tenant), flows)| Line {
+    let lines = all.into_iter().map(|((key, tenant), flows)| TenantQueue {
         key: key.cloned(),
         tenant: tenant.clone(),
         flows: flows.into_iter().map(|(_, flow)| flow).collect(),
@@ -113,7 +113,7 @@ fn lines(sites: &[&mut Site], keys: &Keys, order: &Order) -> Vec<Line> {
 }
 
 /// Leads at different limits cannot be compared as they are: each counts from the lowest at its limit.
-fn measure(lines: &mut [Line], keys: &Keys, order: &Order) {
+fn update_leads(lines: &mut [TenantQueue], keys: &LimitStates, order: &PermitScheduler) {
     let mut lowest: HashMap<Option<Arc<str>>, u64> = HashMap::new();
     for line in lines.iter_mut() {
         let key = line.key.as_ref().and_then(|name| keys.get(name));
@@ -128,11 +128,16 @@ fn measure(lines: &mut [Line], keys: &Keys, order: &Order) {
 }
 
 /// When all limits let the flow's next message begin; `None`: after a report.
-fn due(site: &Site, flow: &v1::FlowDemand, keys: &mut Keys, now: Instant) -> Option<Instant> {
+fn due(
+    site: &Site,
+    flow: &v1::FlowDemand,
+    keys: &mut LimitStates,
+    now: Instant,
+) -> Option<Instant> {
     if let Some(key) = flow.limit.as_ref().and_then(|own| keys.get_mut(&*own.key)) {
         let most = key.limit.connections;
         if most > 0 && key.load.outstanding + key.load.running >= most {
-            key.slots_bound = Some(now);
+            key.slots_blocked_at = Some(now);
             return None;
         }
     }
@@ -143,27 +148,31 @@ fn due(site: &Site, flow: &v1::FlowDemand, keys: &mut Keys, now: Instant) -> Opt
         };
         let due = key.due(now);
         if due != Some(now) {
-            key.rate_bound = Some(now);
+            key.rate_blocked_at = Some(now);
         }
         latest = latest.zip(due).map(|(one, other)| one.max(other));
     }
     latest
 }
 
-fn grant(site: &mut Site, place: usize, keys: &mut Keys, now: Instant) {
+fn grant(site: &mut Site, place: usize, keys: &mut LimitStates, now: Instant) {
     let flow = &site.demand.flows[place];
     for name in site.keys_of(flow) {
         if let Some(key) = keys.get_mut(name) {
             let interval = key.interval();
-            key.meter.granted(interval, now);
+            key.meter.record_grant(interval, now);
             key.load.outstanding += 1;
         }
     }
     let tenant = flow.tenant.clone();
     site.is_served = true;
     *site.outstanding.entry(tenant.clone()).or_default() += 1;
-    match site.fresh.iter_mut().find(|one| one.tenant == tenant) {
+    match site
+        .unsent_permits
+        .iter_mut()
+        .find(|one| one.tenant == tenant)
+    {
         Some(permits) => permits.count += 1,
-        None => site.fresh.push(v1::Permits { tenant, count: 1 }),
+        None => site.unsent_permits.push(v1::Permits { tenant, count: 1 }),
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::key::{Key, Keys};
+use crate::key::{LimitState, LimitStates};
 
 /// A connection is opened for a message whose permit is due within this time.
 const DIAL_AHEAD: Duration = Duration::from_secs(5);
@@ -23,15 +23,15 @@ pub(super) struct Site {
     pub(super) granted: u32,
     pub(super) charged: u32,
     /// The number of the answer that carries `granted`; `None`: it is not sent yet.
-    pub(super) told: Option<u64>,
+    pub(super) sent_in_answer: Option<u64>,
     /// When it got its first slot, or lost its last one.
-    pub(super) since: Instant,
+    pub(super) slots_changed_at: Instant,
     /// It has had a permit since then.
     pub(super) is_served: bool,
     /// Permits that were not reported yet, by tenant.
     pub(super) outstanding: HashMap<String, u32>,
     /// Permits for the next answer.
-    pub(super) fresh: Vec<v1::Permits>,
+    pub(super) unsent_permits: Vec<v1::Permits>,
 }
 
 impl Site {
@@ -43,18 +43,18 @@ impl Site {
             is_live: true,
             granted: demand.open.min(demand.wanted),
             charged: demand.open,
-            told: None,
-            since: now,
+            sent_in_answer: None,
+            slots_changed_at: now,
             is_served: false,
             outstanding: HashMap::new(),
-            fresh: Vec::new(),
+            unsent_permits: Vec::new(),
             demand,
         }
     }
 
-    /// Takes the next report; its node obeys the answers up to `seen`.
-    pub(super) fn update(&mut self, demand: v1::SiteDemand, seen: u64) {
-        if self.told.is_some_and(|told| seen >= told) {
+    /// Takes the next report; its node obeys the answers up to `acked_answer`.
+    pub(super) fn update(&mut self, demand: v1::SiteDemand, acked_answer: u64) {
+        if self.sent_in_answer.is_some_and(|told| acked_answer >= told) {
             self.charged = self.granted;
         }
         self.charged = self.charged.max(demand.open);
@@ -68,7 +68,7 @@ impl Site {
     }
 
     /// Changes its slots, and the counts of its limits with them.
-    pub(super) fn set_granted(&mut self, granted: u32, keys: &mut Keys, now: Instant) {
+    pub(super) fn set_granted(&mut self, granted: u32, keys: &mut LimitStates, now: Instant) {
         let charged = self.charged.max(granted);
         for name in &self.slot_keys {
             if let Some(key) = keys.get_mut(name) {
@@ -77,9 +77,9 @@ impl Site {
             }
         }
         if granted == 0 || self.granted == 0 {
-            (self.since, self.is_served) = (now, false);
+            (self.slots_changed_at, self.is_served) = (now, false);
         }
-        (self.granted, self.charged, self.told) = (granted, charged, None);
+        (self.granted, self.charged, self.sent_in_answer) = (granted, charged, None);
     }
 
     /// The limits of one tenant's messages.
@@ -101,10 +101,10 @@ impl Site {
     /// The flows with a message that could begin soon.
     pub(super) fn due_flows<'a>(
         &'a self,
-        keys: &'a Keys,
+        keys: &'a LimitStates,
         now: Instant,
     ) -> impl Iterator<Item = &'a v1::FlowDemand> {
-        let is_soon = move |key: &Key| {
+        let is_soon = move |key: &LimitState| {
             key.pause_left(now).is_zero() && key.due(now).is_none_or(|due| due <= now + DIAL_AHEAD)
         };
         self.demand.flows.iter().filter(move |flow| {
@@ -117,7 +117,7 @@ impl Site {
     }
 
     /// Whether one more connection would carry mail.
-    pub(super) fn needs_slot(&self, keys: &Keys, now: Instant) -> bool {
+    pub(super) fn needs_slot(&self, keys: &LimitStates, now: Instant) -> bool {
         let has_spare = self.granted > 0 && self.free_connections() > 0;
         self.is_live
             && self.demand.wanted > self.granted

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use super::site::Site;
 use crate::LONG_PAUSE;
-use crate::key::{Keys, SILENCE_MAX};
+use crate::key::{CONNECTION_IDLE_MAX, LimitStates};
 
 /// How long a site keeps a scarce slot while another one waits. A new connection takes up to a second, so shorter turns would waste much.
-const TURN: Duration = Duration::from_secs(5);
+const TIME_SLICE: Duration = Duration::from_secs(5);
 /// The same while a tenant waits that no connection serves, or more urgent mail.
-const SHORT_TURN: Duration = Duration::from_millis(100);
+const SHORT_TIME_SLICE: Duration = Duration::from_millis(100);
 
 /// Takes back what is not used, what is paused, and what exceeds a limit that was lowered.
-pub(super) fn trim(sites: &mut [&mut Site], keys: &mut Keys, now: Instant) {
+pub(super) fn trim(sites: &mut [&mut Site], keys: &mut LimitStates, now: Instant) {
     sites.sort_by_key(|site| std::cmp::Reverse(site.granted));
     for site in sites.iter_mut().filter(|site| site.is_live) {
         let mut kept = site.granted.min(site.demand.wanted.max(site.demand.open));
@@ -34,13 +34,17 @@ pub(super) fn trim(sites: &mut [&mut Site], keys: &mut Keys, now: Instant) {
 }
 
 /// Hands out the free slots, and takes slots back for the sites that are left waiting. Gives those of them that have no connection.
-pub(super) fn allot(sites: &mut [&mut Site], keys: &mut Keys, now: Instant) -> Vec<usize> {
+pub(super) fn allocate(
+    sites: &mut [&mut Site],
+    keys: &mut LimitStates,
+    now: Instant,
+) -> Vec<usize> {
     let needy = (0..sites.len()).filter(|at| sites[*at].needs_slot(keys, now));
     let mut needy: Vec<usize> = needy.collect();
     if needy.is_empty() {
         return needy;
     }
-    needy.sort_by_key(|at| (sites[*at].granted, sites[*at].since));
+    needy.sort_by_key(|at| (sites[*at].granted, sites[*at].slots_changed_at));
     let urgent = urgent(sites, &needy, keys, now);
     needy.sort_by_key(|at| !urgent.contains(at));
     let mut waiting = Vec::new();
@@ -61,7 +65,7 @@ pub(super) fn allot(sites: &mut [&mut Site], keys: &mut Keys, now: Instant) -> V
 }
 
 /// The narrowest limit that has no slot left. Who gives one of those back frees one of the pool's too.
-fn full_key(site: &Site, keys: &Keys) -> Option<Arc<str>> {
+fn full_key(site: &Site, keys: &LimitStates) -> Option<Arc<str>> {
     let all = site
         .slot_keys
         .iter()
@@ -72,7 +76,12 @@ fn full_key(site: &Site, keys: &Keys) -> Option<Arc<str>> {
 }
 
 /// The sites without a slot that have mail of a tenant, or of a priority, which no site with a slot has. One for each tenant.
-fn urgent(sites: &[&mut Site], needy: &[usize], keys: &Keys, now: Instant) -> HashSet<usize> {
+fn urgent(
+    sites: &[&mut Site],
+    needy: &[usize],
+    keys: &LimitStates,
+    now: Instant,
+) -> HashSet<usize> {
     let mut served: HashMap<(&str, &str), i32> = HashMap::new();
     let holders = (0..sites.len()).filter(|at| sites[*at].granted > 0 && sites[*at].is_live);
     let others = needy.iter().copied().filter(|at| sites[*at].granted == 0);
@@ -97,7 +106,7 @@ fn reclaim(
     sites: &mut [&mut Site],
     waiting: &[(usize, Arc<str>)],
     urgent: &HashSet<usize>,
-    keys: &mut Keys,
+    keys: &mut LimitStates,
     now: Instant,
 ) {
     let mut promised: HashMap<&str, u32> = HashMap::new();
@@ -116,7 +125,7 @@ fn reclaim(
         let Some(key) = keys.get_mut(name) else {
             continue;
         };
-        key.slots_bound = Some(now);
+        key.slots_blocked_at = Some(now);
         let promised = promised.entry(name).or_default();
         if key.load.granted + *promised < key.slots() {
             *promised += 1;
@@ -126,8 +135,8 @@ fn reclaim(
             continue;
         }
         let turn = match (urgent.contains(at), sites[*at].granted) {
-            (true, 0) => Some(SHORT_TURN),
-            (false, 0) if now >= sites[*at].since + TURN => Some(TURN),
+            (true, 0) => Some(SHORT_TIME_SLICE),
+            (false, 0) if now >= sites[*at].slots_changed_at + TIME_SLICE => Some(TIME_SLICE),
             _ => None,
         };
         let holders = holders.get(name).map_or(&[][..], Vec::as_slice);
@@ -147,28 +156,33 @@ fn reclaim(
 fn victim(
     sites: &[&mut Site],
     holders: &[usize],
-    has: u32,
+    held_slots: u32,
     turn: Option<Duration>,
     now: Instant,
 ) -> Option<usize> {
     let claim = |site: &Site| {
         let class = if site.granted > site.demand.wanted {
             0
-        } else if site.granted >= has + 2 {
+        } else if site.granted >= held_slots + 2 {
             1
         } else {
             // A connection that has had no permit yet would have been made in vain.
             let is_waiting = !site.is_served && site.demand.flows.iter().all(|flow| flow.metered);
             let turn = turn.map(|turn| {
-                if is_waiting && turn == TURN {
-                    SILENCE_MAX
+                if is_waiting && turn == TIME_SLICE {
+                    CONNECTION_IDLE_MAX
                 } else {
                     turn
                 }
             });
-            turn.filter(|turn| now >= site.since + *turn).map(|_| 2)?
+            turn.filter(|turn| now >= site.slots_changed_at + *turn)
+                .map(|_| 2)?
         };
-        Some((class, std::cmp::Reverse(site.granted), site.since))
+        Some((
+            class,
+            std::cmp::Reverse(site.granted),
+            site.slots_changed_at,
+        ))
     };
     let holders = holders.iter().filter(|at| sites[**at].granted > 0);
     let claims = holders.filter_map(|at| Some((claim(sites[*at])?, *at)));

@@ -58,7 +58,7 @@ fn permits(sites: &[(Vec<v1::SharedLimit>, &str, Option<v1::SharedLimit>)]) -> V
 }
 
 #[test]
-fn mail_under_two_saturated_rates_gets_its_turns() {
+fn mail_under_two_saturated_limits_is_not_starved() {
     let (gmail, shop) = (rate("provider gmail", 10), rate("tenant shop", 10));
     let got = permits(&[
         (vec![gmail.clone()], "news", None),
@@ -70,7 +70,7 @@ fn mail_under_two_saturated_rates_gets_its_turns() {
 }
 
 #[test]
-fn a_campaign_to_many_providers_leaves_others_their_part_of_the_pool() {
+fn multi_provider_campaign_shares_the_pool_fairly() {
     let pool = rate("pool out", 20);
     let at = |provider: &str| (vec![rate(provider, 10), pool.clone()], "news", None);
     let got = permits(&[

@@ -4,23 +4,26 @@ mod crossed;
 mod node;
 mod world;
 
-use world::{Provider, World, limit, seconds};
+use world::{Provider, Simulation, limit, seconds};
 
 #[test]
-fn no_delay_or_death_makes_the_nodes_exceed_a_limit() {
+fn limits_hold_under_delays_and_crashes() {
     for seed in 0..40 {
         let connections = [1, 2, 5][seed as usize % 3];
-        let mut world = World::new(seed, 6, limit(connections, 10), Provider::default());
+        let mut world = Simulation::new(seed, 6, limit(connections, 10), Provider::default());
         world.delay_max = [2, 30, 400][seed as usize / 3 % 3];
         world.campaign("campaign", 100_000);
         for _ in 0..12 {
             world.run(seconds(7));
-            world.disturb();
+            world.inject_fault();
         }
         world.run(seconds(20));
         let provider = &world.provider;
-        assert!(provider.most_connections <= connections, "seed {seed}");
-        assert!(provider.most_within(seconds(1)) <= 10, "seed {seed}");
+        assert!(provider.peak_connections <= connections, "seed {seed}");
+        assert!(
+            provider.peak_messages_within(seconds(1)) <= 10,
+            "seed {seed}"
+        );
         let last = provider.messages.last().expect("some mail").at;
         assert!(
             last + seconds(10) > world.now,
@@ -30,9 +33,9 @@ fn no_delay_or_death_makes_the_nodes_exceed_a_limit() {
 }
 
 #[test]
-fn a_limit_is_used_and_a_single_slot_goes_round() {
+fn limit_is_fully_used_and_single_slot_rotates() {
     for connections in [1, 5] {
-        let mut world = World::new(1, 6, limit(connections, 10), Provider::default());
+        let mut world = Simulation::new(1, 6, limit(connections, 10), Provider::default());
         world.campaign("campaign", 100_000);
         world.run(seconds(60));
         let messages = &world.provider.messages;
@@ -45,7 +48,7 @@ fn a_limit_is_used_and_a_single_slot_goes_round() {
 fn an_hourly_limit_holds_across_a_change_of_leader() {
     let mut hourly = limit(0, 0);
     hourly.per_hour = 360;
-    let mut world = World::new(1, 2, hourly, Provider::default());
+    let mut world = Simulation::new(1, 2, hourly, Provider::default());
     world.campaign("campaign", 1_000);
     for _ in 0..8 {
         world.run(seconds(41));
@@ -53,13 +56,13 @@ fn an_hourly_limit_holds_across_a_change_of_leader() {
     }
     let messages = &world.provider.messages;
     assert!(messages.len() >= 20, "{}", messages.len());
-    assert!(world.provider.most_within(seconds(9)) <= 1);
+    assert!(world.provider.peak_messages_within(seconds(9)) <= 1);
 }
 
 #[test]
-fn a_single_message_passes_a_campaign_wherever_it_is() {
+fn single_message_overtakes_campaign_on_any_node() {
     for connections in [1, 5] {
-        let mut world = World::new(2, 6, limit(connections, 10), Provider::default());
+        let mut world = Simulation::new(2, 6, limit(connections, 10), Provider::default());
         world.campaign("campaign", 100_000);
         world.run(seconds(3));
         for n in 0..30 {
@@ -79,7 +82,7 @@ fn a_single_message_passes_a_campaign_wherever_it_is() {
 
 #[test]
 fn tenants_on_different_nodes_share_a_rate_by_their_weights() {
-    let mut world = World::new(3, 2, limit(4, 20), Provider::default());
+    let mut world = Simulation::new(3, 2, limit(4, 20), Provider::default());
     world.nodes[0].add("heavy", 3, 10_000);
     world.nodes[1].add("light", 1, 10_000);
     world.run(seconds(40));
@@ -92,8 +95,8 @@ fn tenants_on_different_nodes_share_a_rate_by_their_weights() {
 }
 
 #[test]
-fn a_rate_that_nobody_declared_is_found_with_few_refusals() {
-    let mut world = World::new(4, 3, limit(100, 0), Provider::with_bucket(100.0, 5.0));
+fn undeclared_rate_is_learned_with_few_rejections() {
+    let mut world = Simulation::new(4, 3, limit(100, 0), Provider::with_bucket(100.0, 5.0));
     world.campaign("campaign", 100_000);
     world.run(seconds(600));
     let (taken, refused) = (world.provider.messages.len(), world.provider.refusals);
@@ -101,8 +104,8 @@ fn a_rate_that_nobody_declared_is_found_with_few_refusals() {
 }
 
 #[test]
-fn a_provider_that_refuses_for_an_hour_is_asked_seldom_and_gets_no_herd() {
-    let mut world = World::new(5, 6, limit(100, 0), Provider::with_bucket(0.0, 0.0));
+fn long_rejection_backs_off_without_thundering_herd() {
+    let mut world = Simulation::new(5, 6, limit(100, 0), Provider::with_bucket(0.0, 0.0));
     world.campaign("campaign", 10_000);
     world.step = std::time::Duration::from_millis(20);
     world.run(seconds(3600));
@@ -111,14 +114,14 @@ fn a_provider_that_refuses_for_an_hour_is_asked_seldom_and_gets_no_herd() {
     while world.provider.messages.len() < 3 {
         world.run(seconds(1));
     }
-    assert!(world.provider.most_connections <= 2);
+    assert!(world.provider.peak_connections <= 2);
     world.run(seconds(600));
     assert!(world.provider.messages.len() > 5_000, "it recovers");
 }
 
 #[test]
-fn a_leader_that_no_majority_confirms_lets_all_shares_end() {
-    let mut world = World::new(6, 3, limit(5, 10), Provider::default());
+fn unconfirmed_leader_lets_shares_expire() {
+    let mut world = Simulation::new(6, 3, limit(5, 10), Provider::default());
     world.campaign("campaign", 100_000);
     world.run(seconds(5));
     world.is_confirmed = false;

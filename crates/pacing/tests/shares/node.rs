@@ -33,7 +33,7 @@ pub struct Node {
     signals: Vec<v1::ProviderSignal>,
     accepted: u32,
     accepted_at: VecDeque<Instant>,
-    seen: u64,
+    acked_answer: u64,
     sent: Vec<Instant>,
     last: Option<v1::SiteDemand>,
 }
@@ -54,12 +54,12 @@ impl Node {
 
     pub fn detach(&mut self) {
         self.share.detach();
-        (self.seen, self.last) = (0, None);
+        (self.acked_answer, self.last) = (0, None);
         self.sent.clear();
     }
 
-    pub fn obey(&mut self, answer: v1::ShareAnswer, now: Instant) {
-        self.seen = answer.number;
+    pub fn apply_answer(&mut self, answer: v1::ShareAnswer, now: Instant) {
+        self.acked_answer = answer.number;
         if let Some(restrictions) = answer.restrictions {
             self.is_throttled = !restrictions.throttles.is_empty();
             let pause = |one: &v1::Throttle| now + Duration::from_millis(one.paused_ms.into());
@@ -90,7 +90,7 @@ impl Node {
         provider: &mut Provider,
         now: Instant,
     ) {
-        let is_metered = pacing::hourly(limit).is_some() || self.is_throttled;
+        let is_metered = pacing::hourly_rate(limit).is_some() || self.is_throttled;
         let mut kept = self.count(|one| !matches!(one, Connection::Closing(_)));
         for connection in std::mem::take(&mut self.connections) {
             let is_open =
@@ -98,7 +98,7 @@ impl Node {
             let next = match connection {
                 Connection::Dialing(at) if now >= at => Connection::Idle(true),
                 Connection::Idle(is_new)
-                    if kept > self.share.may_keep(now)
+                    if kept > self.share.keep_limit(now)
                         && !(is_new && is_open && self.waiting() > 0) =>
                 {
                     kept -= 1;
@@ -124,10 +124,10 @@ impl Node {
                 }
                 Connection::Sending(at, tenant, permit) if now >= at => {
                     if let Some(permit) = permit {
-                        self.share.used(&permit, now);
-                        self.share.ended(permit, now);
+                        self.share.mark_used(&permit, now);
+                        self.share.mark_ended(permit, now);
                     }
-                    self.answered(provider.offer(id, &tenant, now), &tenant, now)
+                    self.handle_reply(provider.offer(id, &tenant, now), &tenant, now)
                 }
                 Connection::Closing(at) if now >= at => {
                     provider.connections -= 1;
@@ -140,16 +140,16 @@ impl Node {
         let is_paused = self.paused_until.is_some_and(|until| now < until);
         let spare = self.count(|one| matches!(one, Connection::Dialing(_) | Connection::Idle(_)));
         let open = self.connections.len() as u32;
-        if !is_paused && self.waiting() > spare && open < self.share.may_open(now) {
+        if !is_paused && self.waiting() > spare && open < self.share.open_limit(now) {
             provider.connect();
             self.connections.push(Connection::Dialing(now + DIALING));
         }
     }
 
-    fn answered(&mut self, is_taken: bool, tenant: &str, now: Instant) -> Connection {
+    fn handle_reply(&mut self, is_taken: bool, tenant: &str, now: Instant) -> Connection {
         while self
             .accepted_at
-            .pop_front_if(|at| now >= *at + pacing::RATE_SPAN)
+            .pop_front_if(|at| now >= *at + pacing::RATE_WINDOW)
             .is_some()
         {}
         if is_taken {
@@ -175,7 +175,7 @@ impl Node {
             tenant: tenant.into(),
             weight: self.mail[tenant].0,
             waiting: self.mail[tenant].1,
-            metered: pacing::hourly(limit).is_some() || self.is_throttled,
+            metered: pacing::hourly_rate(limit).is_some() || self.is_throttled,
             ..Default::default()
         };
         let waiting = self.mail.iter().filter(|(_, (_, messages))| *messages > 0);
@@ -190,7 +190,7 @@ impl Node {
             limits: vec![limit.clone()],
             open: self.connections.len() as u32,
             wanted: WINDOW.min(busy + self.waiting()),
-            idle: idle + self.share.begun(),
+            idle: idle + self.share.in_flight(),
             standing: idle + busy,
             accepted: std::mem::take(&mut self.accepted),
             flows,
@@ -208,7 +208,7 @@ impl Node {
         self.sent.push(now);
         Some(v1::ShareReport {
             sequence: self.sent.len() as u64,
-            seen: self.seen,
+            seen: self.acked_answer,
             sites: vec![demand],
             signals: std::mem::take(&mut self.signals),
             ..Default::default()

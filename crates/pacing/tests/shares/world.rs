@@ -32,7 +32,7 @@ pub struct Message {
 #[derive(Default)]
 pub struct Provider {
     pub connections: u32,
-    pub most_connections: u32,
+    pub peak_connections: u32,
     pub messages: Vec<Message>,
     pub refusals: usize,
     /// Size, what it gains a second, and what it has.
@@ -50,7 +50,7 @@ impl Provider {
 
     pub fn connect(&mut self) {
         self.connections += 1;
-        self.most_connections = self.most_connections.max(self.connections);
+        self.peak_connections = self.peak_connections.max(self.connections);
     }
 
     pub fn offer(&mut self, node: usize, tenant: &str, at: Instant) -> bool {
@@ -68,7 +68,7 @@ impl Provider {
         true
     }
 
-    pub fn most_within(&self, span: Duration) -> usize {
+    pub fn peak_messages_within(&self, span: Duration) -> usize {
         let from = |first: usize| {
             let (rest, end) = (&self.messages[first..], self.messages[first].at + span);
             rest.partition_point(|one| one.at < end)
@@ -89,7 +89,7 @@ struct Stream {
     cut_until: Option<Instant>,
 }
 
-pub struct World {
+pub struct Simulation {
     pub now: Instant,
     pub step: Duration,
     /// Of the network, and of a message on its way to the host, ms.
@@ -105,11 +105,11 @@ pub struct World {
     rng: StdRng,
 }
 
-impl World {
+impl Simulation {
     #[expect(clippy::disallowed_methods, reason = "an Instant has no other origin")]
-    pub fn new(seed: u64, nodes: usize, limit: v1::SharedLimit, provider: Provider) -> World {
+    pub fn new(seed: u64, nodes: usize, limit: v1::SharedLimit, provider: Provider) -> Simulation {
         let now = Instant::now();
-        let mut world = World {
+        let mut world = Simulation {
             now,
             step: Duration::from_millis(2),
             delay_max: 1,
@@ -155,7 +155,7 @@ impl World {
         }
     }
 
-    pub fn disturb(&mut self) {
+    pub fn inject_fault(&mut self) {
         let node = self.rng.random_range(0..self.nodes.len());
         match self.rng.random_range(0..4) {
             0 => self.replace_leader(),
@@ -198,7 +198,7 @@ impl World {
         let (node, stream) = (&mut self.nodes[id], &mut self.streams[id]);
         let is_cut = stream.cut_until.is_some();
         while let Some((_, answer)) = stream.answers.pop_front_if(|(at, _)| now >= *at && !is_cut) {
-            node.obey(answer, now);
+            node.apply_answer(answer, now);
         }
         node.work(id, &self.limit, latency, &mut self.provider, now);
         if let Some(report) = node.report(&self.limit, now).filter(|_| !is_cut) {

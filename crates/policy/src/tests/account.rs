@@ -20,7 +20,10 @@ fn an_account_sends_as_its_own_addresses_only() {
             "553 5.7.1 account ann@team-a of team-a may not send as ann@bank.example, but as shop.example, ann@news.example",
         ),
     ] {
-        assert_eq!(said(sender(&catalog, &client, &path(address))), answer);
+        assert_eq!(
+            reply_text(sender(&catalog, &client, &path(address))),
+            answer
+        );
     }
     // Networks count for nothing after a login, and go on without one.
     let mut inside = from(Some("10.1.2.3"));
@@ -31,12 +34,12 @@ fn an_account_sends_as_its_own_addresses_only() {
 }
 
 #[test]
-fn authors_are_the_accounts_too_whatever_the_envelope_says() {
+fn header_authors_must_belong_to_account() {
     let catalog = with_account("secret", "");
     let client = logged_in(&catalog);
     let answer = |client: &Client, header: &str| {
-        let authors = Authors::of_header(header.as_bytes());
-        said(content(&catalog, client, authors.as_ref()))
+        let authors = Authors::from_header(header.as_bytes());
+        reply_text(content(&catalog, client, authors.as_ref()))
     };
     assert_eq!(answer(&client, "From: Ann <ann@shop.example>\r\n"), "yes");
     for foreign in [
@@ -46,10 +49,10 @@ fn authors_are_the_accounts_too_whatever_the_envelope_says() {
         "From: ceo@bank.example <ann@shop.example>\r\n",
         "From: ann@shop.example\r\nSender: ceo@bank.example\r\n",
     ] {
-        let said = answer(&client, foreign);
+        let reply = answer(&client, foreign);
         let text =
             "550 5.7.1 account ann@team-a of team-a may not send as ceo@bank.example, but as ";
-        assert!(said.starts_with(text), "{foreign}: {said}");
+        assert!(reply.starts_with(text), "{foreign}: {reply}");
     }
     for none in [
         "From: Ann\r\n",
@@ -63,7 +66,7 @@ fn authors_are_the_accounts_too_whatever_the_envelope_says() {
 }
 
 #[test]
-fn mail_of_an_account_is_its_own_wherever_it_goes_within_its_tenant() {
+fn account_is_principal_except_for_other_tenants_domains() {
     let catalog = with_account("secret", ", class: alerts");
     let client = logged_in(&catalog);
     let admitted = |to| {
@@ -83,13 +86,13 @@ fn mail_of_an_account_is_its_own_wherever_it_goes_within_its_tenant() {
 }
 
 #[test]
-fn who_may_not_log_in_is_told_as_little_as_it_may_know() {
+fn login_rejection_does_not_leak_account_state() {
     let answer = |catalog: &Catalog, address: Option<&str>, name: &str| {
         let mut client = from(address);
         client.account = catalog.account(name).cloned();
         let guess = login(&client, false).map_err(|refusal| refusal.reply());
         assert_eq!(guess, Err(mail::Reply::auth_failed()));
-        said(login(&client, true))
+        reply_text(login(&client, true))
     };
     let failed = "535 5.7.8 authentication failed: wrong user name or password";
     let open = with_account("secret", "");
@@ -107,9 +110,9 @@ fn who_may_not_log_in_is_told_as_little_as_it_may_know() {
 }
 
 #[test]
-fn a_session_ends_with_the_password_that_it_began_with() {
+fn session_ends_when_credential_is_revoked() {
     let client = logged_in(&with_account("secret", ""));
-    let sends = |catalog: &Catalog| said(sender(catalog, &client, &path("ann@shop.example")));
+    let sends = |catalog: &Catalog| reply_text(sender(catalog, &client, &path("ann@shop.example")));
     assert_eq!(sends(&with_account("secret", ", class: bulk")), "yes");
     for changed in [
         with_account("other", ""),
@@ -151,11 +154,11 @@ fn logins_are_offered_where_somebody_can_log_in() {
 }
 
 #[test]
-fn limits_are_those_of_who_sends() {
+fn quota_comes_from_account_or_network() {
     let catalog = with_account("secret", ", limits: {recipientsPerHour: 9}");
     let limits = |client: &Client, sender: &str| {
         let found = quota(&catalog, client, &path(sender), 1).unwrap();
-        found.map(|quota| (quota.whose.to_string(), quota.messages, quota.recipients))
+        found.map(|quota| (quota.owner.to_string(), quota.messages, quota.recipients))
     };
     let own = Some(("account ann@team-a of team-a".into(), None, Some(9)));
     assert_eq!(limits(&logged_in(&catalog), "ann@shop.example"), own);

@@ -17,7 +17,7 @@ const REJECT: Disposition<'static> = Disposition::Reject {
     domain: "bank.example",
 };
 
-fn modes(recipients: &[&str]) -> Modes {
+fn modes(recipients: &[&str]) -> VerificationModes {
     let files = DOMAINS.iter().enumerate().map(|(n, (domain, spec))| {
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}}}\nspec: {{domain: '{domain}', {spec}}}\n"
@@ -25,7 +25,7 @@ fn modes(recipients: &[&str]) -> Modes {
         (format!("{n}.yaml"), text)
     });
     let catalog = resource::load_dir(files.collect()).expect("good documents");
-    let mut modes = Modes::default();
+    let mut modes = VerificationModes::default();
     for recipient in recipients {
         modes.add(&catalog, &Mailbox::parse(recipient, false).unwrap());
     }
@@ -62,7 +62,7 @@ fn a_message_is_refused_only_if_all_inbound_recipients_enforce() {
 }
 
 #[test]
-fn only_the_policy_reject_refuses_and_anybody_hears_whose_it_is() {
+fn only_reject_policy_rejects_and_reply_names_domain() {
     let strict = modes(&["a@strict.example"]);
     for milder in [
         Disposition::None,
@@ -71,7 +71,7 @@ fn only_the_policy_reject_refuses_and_anybody_hears_whose_it_is() {
     ] {
         assert_eq!(authentication(strict, milder), Ok(()), "{milder:?}");
     }
-    let reply = said(authentication(strict, REJECT));
+    let reply = reply_text(authentication(strict, REJECT));
     let start = "550 5.7.1 refused by the DMARC policy of bank.example, which is reject";
     assert!(reply.starts_with(start), "{reply}");
 }

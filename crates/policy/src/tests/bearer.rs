@@ -5,7 +5,7 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPai
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use resource::SubmissionAccountSpec;
-use resource::encode::{AccountSecret, Named, submission_account, token_issuer};
+use resource::encode::{AccountSecret, ResourceId, submission_account, token_issuer};
 
 use super::*;
 
@@ -34,7 +34,7 @@ fn declared(pair: &EcdsaKeyPair) -> Catalog {
             service_account_name: Some(name.into()),
             ..SubmissionAccountSpec::default()
         };
-        let of = Named {
+        let of = ResourceId {
             namespace: "team-a",
             name,
             generation: 1,
@@ -42,13 +42,13 @@ fn declared(pair: &EcdsaKeyPair) -> Catalog {
         submission_account(of, &spec, &AccountSecret::default()).unwrap()
     }));
     let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
-    let text = |octets: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(octets);
+    let text = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
     let keys = format!(
         r#"{{"keys":[{{"kty":"EC","crv":"P-256","x":"{}","y":"{}"}}]}}"#,
         text(x),
         text(y)
     );
-    let of = Named {
+    let of = ResourceId {
         namespace: "postroad",
         name: "main",
         generation: 1,
@@ -72,7 +72,7 @@ fn a_pod_logs_in_as_its_service_account() {
             Ok(account) => account.name.to_string(),
             Err(refusal) => {
                 assert_eq!(refusal.reply(), Reply::auth_failed());
-                refusal.why
+                refusal.reason
             }
         }
     };
@@ -80,7 +80,7 @@ fn a_pod_logs_in_as_its_service_account() {
     assert_eq!(answer("", "postroad", web), named);
     assert_eq!(answer("web@team-a", "postroad", web), named);
     assert_eq!(answer("whoever", "postroad", web), named);
-    for (username, audience, subject, why) in [
+    for (username, audience, subject, reason) in [
         (
             "bob@team-a",
             "postroad",
@@ -106,12 +106,12 @@ fn a_pod_logs_in_as_its_service_account() {
             "the token is that of no ServiceAccount",
         ),
     ] {
-        assert_eq!(answer(username, audience, subject), why);
+        assert_eq!(answer(username, audience, subject), reason);
     }
 }
 
 #[test]
-fn a_password_is_no_token() {
+fn ordinary_password_is_not_detected_as_token() {
     for password in ["", "eyJ", "secret.with.dots", "eyJ.a"] {
         assert!(!is_token(password), "{password}");
     }
@@ -126,7 +126,7 @@ fn a_session_ends_when_its_account_names_another_service_account() {
         account.service_account = Some(at_login.into());
         let mut client = from(None);
         client.account = Some(account.logged_in_with(None));
-        let said = said(sender(&catalog, &client, &path("ann@shop.example")));
-        assert!(said.starts_with(answer), "{at_login}: {said}");
+        let reply = reply_text(sender(&catalog, &client, &path("ann@shop.example")));
+        assert!(reply.starts_with(answer), "{at_login}: {reply}");
     }
 }

@@ -97,7 +97,7 @@ fn the_relay_decision() {
 }
 
 #[test]
-fn a_principal_stays_one_when_it_writes_to_its_own_inbound_domain_and_nobody_else_becomes_one() {
+fn inbound_mail_has_principal_only_from_own_tenant() {
     let catalog = catalog();
     let principal = |client: Option<&str>, sender: &str, recipient: &str| {
         let verdict = rcpt(&catalog, &from(client), Some(sender), recipient);
@@ -141,7 +141,7 @@ fn the_postmaster_is_reachable_by_anybody_wherever_the_mail_goes() {
 }
 
 #[test]
-fn a_recipient_of_another_tenant_or_class_comes_again_in_its_own_transaction() {
+fn recipient_of_other_tenant_or_class_is_deferred() {
     let answers = transaction(
         "10.1.2.3",
         Some("shop.example"),
@@ -178,20 +178,20 @@ fn nothing_declared_relays_nothing_and_no_configuration_defers() {
 fn a_refusal_names_the_address_and_tells_declared_networks_why() {
     let catalog = catalog();
     let bob = Mailbox::parse("bob@else.example", false).unwrap();
-    let told = |client: &str, sender: Option<&str>| {
+    let rejection = |client: &str, sender: Option<&str>| {
         let to = bob.destination();
         let refusal = rcpt(&catalog, &from(Some(client)), sender, to.as_str()).unwrap_err();
-        (refusal.why.clone(), refusal.reply_for(&bob).to_string())
+        (refusal.reason.clone(), refusal.reply_for(&bob).to_string())
     };
     let why = "no RelayDomain lets 10.1.2.3 send as @vm";
-    let inside = told("10.1.2.3", Some("vm"));
+    let inside = rejection("10.1.2.3", Some("vm"));
     assert_eq!(inside.0, why);
     assert_eq!(inside.1, format!("550 5.7.1 <bob@else.example>: {why}"));
-    let outside = told("192.0.2.1", Some("vm"));
+    let outside = rejection("192.0.2.1", Some("vm"));
     assert_eq!(outside.0, "no RelayDomain lets 192.0.2.1 send as @vm");
     assert_eq!(outside.1, "550 5.7.1 <bob@else.example>: relaying denied");
     assert_eq!(
-        told("192.0.2.1", None).0,
+        rejection("192.0.2.1", None).0,
         "no RelayDomain lets 192.0.2.1 send"
     );
 }

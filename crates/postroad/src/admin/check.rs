@@ -9,7 +9,7 @@ pub(super) mod sinks;
 use std::path::Path;
 
 use resource::dkim::PublicKey;
-use resource::{Catalog, Compiled, KeyFile, Names};
+use resource::{Catalog, Compiled, HostnameCandidates, KeyFile};
 
 use super::key_files;
 use super::print_json;
@@ -28,7 +28,7 @@ pub fn run(settings: Check) -> Result<(), Failure> {
             .read(&mut compiled)
             .faults,
     );
-    let (signing, warnings) = look(&settings.files, &compiled, notes);
+    let (signing, warnings) = collect_keys_and_warnings(&settings.files, &compiled, notes);
     match settings.output {
         Output::Json => print_json(&meaning::json(&compiled, &signing, &warnings)),
         Output::Table => {
@@ -44,23 +44,23 @@ pub fn run(settings: Check) -> Result<(), Failure> {
 }
 
 /// A key that signs, and what the DNS must say of it.
-struct Signing<'a> {
+struct SigningKeyInfo<'a> {
     key: &'a KeyFile,
     public: PublicKey,
 }
 
 /// The keys that sign, and what is allowed and hardly meant.
-fn look<'a>(
+fn collect_keys_and_warnings<'a>(
     dir: &Path,
     compiled: &'a Compiled,
     notes: Vec<String>,
-) -> (Vec<Signing<'a>>, Vec<String>) {
+) -> (Vec<SigningKeyInfo<'a>>, Vec<String>) {
     let mut warnings = notes;
     warnings.extend(compiled.warnings.iter().map(ToString::to_string));
     let mut signing = Vec::new();
     for key in &compiled.keys {
         match key_files::read(dir, key) {
-            Ok((_, public)) => signing.push(Signing { key, public }),
+            Ok((_, public)) => signing.push(SigningKeyInfo { key, public }),
             Err(fault) => warnings.push(format!(
                 "mail from {} is not signed with selector {}: {fault}",
                 key.domain, key.selector
@@ -71,7 +71,7 @@ fn look<'a>(
     if catalog.relays_nothing() {
         warnings.push("no RelayDomain is declared that takes mail, and nobody may send, so all mail is refused".into());
     }
-    warnings.extend(unknown_names(&catalog));
+    warnings.extend(unqualified_name_warnings(&catalog));
     let postmaster = catalog.edge().and_then(|edge| edge.postmaster.as_ref());
     if postmaster.is_none() {
         warnings.push(
@@ -83,14 +83,14 @@ fn look<'a>(
 }
 
 /// Names that are declared and do not count, because no other server can know them.
-fn unknown_names(catalog: &Catalog) -> Vec<String> {
-    let cluster = Names {
+fn unqualified_name_warnings(catalog: &Catalog) -> Vec<String> {
+    let cluster = HostnameCandidates {
         cluster: catalog.hostname(),
-        ..Names::default()
+        ..HostnameCandidates::default()
     };
-    let of_pool = |pool| Names {
+    let of_pool = |pool| HostnameCandidates {
         pool,
-        ..Names::default()
+        ..HostnameCandidates::default()
     };
     let declared = [
         ("RelayCluster, spec.hostname", cluster),
@@ -100,7 +100,7 @@ fn unknown_names(catalog: &Catalog) -> Vec<String> {
             of_pool(catalog.delivery_hostname()),
         ),
     ];
-    let unknown = |(field, names): (&str, Names<'_>)| {
+    let unknown = |(field, names): (&str, HostnameCandidates<'_>)| {
         let name = names.cluster.or(names.pool)?;
         let text = format!(
             "{field}: other servers cannot know the name {name}, so it does not count; write one like mail.example.org"
@@ -116,31 +116,39 @@ mod tests {
 
     /// The one that the README begins with refused the mail to Postmaster.
     #[test]
-    fn nothing_is_to_be_said_of_the_example() {
+    fn example_config_has_no_warnings() {
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/examples/relay");
         let (compiled, notes) = crate::resource_dir::compile_dir(&example).unwrap();
-        assert_eq!(look(&example, &compiled, notes).1, [""; 0]);
+        assert_eq!(
+            collect_keys_and_warnings(&example, &compiled, notes).1,
+            [""; 0]
+        );
         let catalog = compiled.catalog();
         let edge = catalog.edge().unwrap();
         assert_eq!(edge.postmaster.as_deref(), Some("postmaster@example.com"));
         // Whom it goes to is taken from anybody.
         assert!(catalog.inbound("example.com").is_some());
         let nothing = Compiled::default();
-        assert_eq!(look(&example, &nothing, vec![]).1.len(), 2);
+        assert_eq!(
+            collect_keys_and_warnings(&example, &nothing, vec![])
+                .1
+                .len(),
+            2
+        );
     }
 
     #[test]
-    fn a_name_that_nobody_else_knows_is_said_to_count_for_nothing() {
-        let said = |cluster: &str, pool: &str| {
+    fn warns_about_unqualified_hostnames() {
+        let warnings_for = |cluster: &str, pool: &str| {
             let text = format!(
                 "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: postroad}}\nspec: {{hostname: {cluster}}}\n---\n\
                  apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: d}}\nspec: {{egress: {{hostname: {pool}}}}}\n"
             );
             let catalog = resource::load_dir(vec![("r.yaml".into(), text)]).unwrap();
-            unknown_names(&catalog)
+            unqualified_name_warnings(&catalog)
         };
-        assert_eq!(said("mail.example.org", "out.mail.svc"), [""; 0]);
-        let both = said("relay.mail.svc", "relay");
+        assert_eq!(warnings_for("mail.example.org", "out.mail.svc"), [""; 0]);
+        let both = warnings_for("relay.mail.svc", "relay");
         assert!(
             both[0].starts_with("RelayCluster, spec.hostname: "),
             "{both:?}"
@@ -149,17 +157,19 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_missing_or_none_is_named_with_its_file() {
+    fn missing_or_invalid_key_warning_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let text = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: d}\n\
                     spec: {domain: a.example, outbound: {networks: [10.0.0.0/8], dkim: {mode: Imported, keys: [{selector: s1, secretName: mail}]}}}\n";
         std::fs::write(dir.path().join("d.yaml"), text).unwrap();
-        let said = || {
+        let warnings_for = || {
             let (compiled, notes) = crate::resource_dir::compile_dir(dir.path()).unwrap();
-            look(dir.path(), &compiled, notes).1.remove(0)
+            collect_keys_and_warnings(dir.path(), &compiled, notes)
+                .1
+                .remove(0)
         };
         let file = dir.path().join("secrets/mail/private.key");
-        let missing = said();
+        let missing = warnings_for();
         assert!(
             missing.starts_with("mail from a.example is not signed with selector s1: "),
             "{missing}"
@@ -167,12 +177,12 @@ mod tests {
         assert!(missing.contains(file.to_str().unwrap()), "{missing}");
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, "no key").unwrap();
-        assert!(said().contains("private.key"), "{}", said());
+        assert!(warnings_for().contains("private.key"), "{}", warnings_for());
         // The key and the record of RFC 8463 appendix A.2.
         let key = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
         std::fs::write(&file, key).unwrap();
         let (compiled, notes) = crate::resource_dir::compile_dir(dir.path()).unwrap();
-        let (signing, _) = look(dir.path(), &compiled, notes);
+        let (signing, _) = collect_keys_and_warnings(dir.path(), &compiled, notes);
         let lines = meaning::lines(&compiled, &signing).join("\n");
         let record = "s1._domainkey.a.example must be: v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
         assert!(lines.contains(record), "{lines}");

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::settings::{Apply, ConfigCommand, ConfigStatus, Output, Prune};
 
 /// Between two looks at who has it.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// `postroad apply`.
 ///
@@ -42,7 +42,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     }
     let client = connect(&settings.connection)?;
     let declared = compiled.documents.iter().chain(&compiled.pool_documents);
-    let requirements = declared.filter_map(Requirement::of_document);
+    let requirements = declared.filter_map(Requirement::for_document);
     if let Some(highest) = requirements.max_by_key(|one| one.feature_level) {
         let view = client.config().writers_and_nodes().await?;
         let known = view.check_setting(&highest.field, highest.feature_level);
@@ -72,9 +72,9 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
         }
     };
     let began = Instant::now();
-    let mut view = in_effect(&client, revision, Duration::from_secs(settings.wait)).await?;
+    let mut view = wait_for_revision(&client, revision, Duration::from_secs(settings.wait)).await?;
     let took = began.elapsed();
-    warn_of_files(&view);
+    warn_about_local_config(&view);
     if settings.output == Output::Json {
         print_json(
             &json!({ "revision": revision, "documents": count, "waited_ms": took.as_millis() as u64,
@@ -93,11 +93,14 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
         }
         node.rejected.retain(|one| !is_directory(one));
     }
-    judge(&view, revision)?;
+    check_acknowledged(&view, revision)?;
     if settings.output == Output::Table {
         let took = took.as_millis();
-        match view.nodes.iter().any(follows) {
-            true => println!("in effect at {} within {took} ms", counted(&view)),
+        match view.nodes.iter().any(uses_queue_config) {
+            true => println!(
+                "in effect at {} within {took} ms",
+                format_node_counts(&view)
+            ),
             false => println!("in effect nowhere: no node that runs goes by what is applied"),
         }
     }
@@ -105,7 +108,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
 }
 
 /// Who has it, as soon as all have, or when the time is over.
-async fn in_effect(
+async fn wait_for_revision(
     client: &QueueClient,
     revision: u64,
     wait: Duration,
@@ -117,18 +120,18 @@ async fn in_effect(
         if all || Instant::now() >= until {
             return Ok(view);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// It goes by what is declared in the queue.
-fn follows(node: &ConfigNode) -> bool {
+fn uses_queue_config(node: &ConfigNode) -> bool {
     node.files.is_empty()
 }
 
 /// `2 edge, 1 delivery and 3 queue node(s)`.
-fn counted(view: &ConfigView) -> String {
-    let nodes = || view.nodes.iter().filter(|node| follows(node));
+fn format_node_counts(view: &ConfigView) -> String {
+    let nodes = || view.nodes.iter().filter(|node| uses_queue_config(node));
     let count = |role: &str| nodes().filter(|node| node.role == role).count();
     format!(
         "{} edge, {} delivery and {} queue node(s)",
@@ -139,7 +142,7 @@ fn counted(view: &ConfigView) -> String {
 }
 
 /// An error when a node has not this revision, or rejects some of it.
-fn judge(view: &ConfigView, revision: u64) -> Result<(), Failure> {
+fn check_acknowledged(view: &ConfigView, revision: u64) -> Result<(), Failure> {
     let mut faults = Vec::new();
     for node in &view.nodes {
         if node.acknowledged < revision {
@@ -168,7 +171,7 @@ pub(super) fn rejection(node: &ConfigNode, rejected: &RejectedDocument) -> Strin
 }
 
 /// Nodes that go by a directory of their own, and not by what is declared in the queue.
-pub(super) fn warn_of_files(view: &ConfigView) {
+pub(super) fn warn_about_local_config(view: &ConfigView) {
     for node in view.nodes.iter().filter(|node| !node.files.is_empty()) {
         eprintln!(
             "postroad: warning: {} reads {} (-f) and ignores what is applied: change that directory, or start the node without -f",
@@ -228,7 +231,7 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
             &json!({ "revision": view.revision, "documents": documents, "writers": writers,
                             "nodes": nodes_json(&view, view.revision) }),
         );
-        return judge(&view, view.revision);
+        return check_acknowledged(&view, view.revision);
     }
     println!("revision {}, {documents} document(s)", view.revision);
     if !view.writers.is_empty() {
@@ -251,13 +254,13 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
         .map(|node| node_row(node, view.revision))
         .collect();
     print!("\n{}", table(&["ROLE", "NODE", "REVISION", "STATE"], &rows));
-    judge(&view, view.revision)
+    check_acknowledged(&view, view.revision)
 }
 
 fn node_row(node: &ConfigNode, revision: u64) -> Vec<String> {
     let state = match (node.acknowledged, node.rejected.len()) {
-        (_, 0) if !follows(node) => format!("reads {} (-f)", plain(&node.files)),
-        _ if !follows(node) => format!("reads {} (-f); rejected", plain(&node.files)),
+        (_, 0) if !uses_queue_config(node) => format!("reads {} (-f)", plain(&node.files)),
+        _ if !uses_queue_config(node) => format!("reads {} (-f); rejected", plain(&node.files)),
         (0, _) if revision > 0 => "nothing acknowledged yet".to_owned(),
         (old, _) if old < revision => "behind".to_owned(),
         (_, 0) => "has all".to_owned(),
@@ -287,8 +290,8 @@ fn nodes_json(view: &ConfigView, revision: u64) -> Vec<Value> {
 }
 
 /// So that whoever has only these can tell whether it is the same.
-pub(super) fn short_hash(octets: &[u8]) -> String {
-    octets.iter().take(6).map(|b| format!("{b:02x}")).collect()
+pub(super) fn short_hash(hash: &[u8]) -> String {
+    hash.iter().take(6).map(|b| format!("{b:02x}")).collect()
 }
 
 #[cfg(test)]
@@ -298,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_behind_and_what_is_rejected_is_named() {
+    fn error_names_lagging_nodes_and_rejected_documents() {
         let node = |name: &str, acknowledged, rejected| ConfigNode {
             role: "edge".into(),
             name: name.into(),
@@ -310,13 +313,13 @@ mod tests {
             nodes: vec![node("e1", 7, vec![])],
             ..Default::default()
         };
-        assert_eq!(judge(&view, 7), Ok(()));
+        assert_eq!(check_acknowledged(&view, 7), Ok(()));
         let rejected = RejectedDocument {
             key: "RelayDomain/a/b".into(),
             text: "no".into(),
         };
         view.nodes.push(node("e2", 6, vec![rejected]));
-        let text = judge(&view, 7).unwrap_err().to_string();
+        let text = check_acknowledged(&view, 7).unwrap_err().to_string();
         assert_eq!(
             text,
             "edge node e2 has not acknowledged revision 7 yet\nedge node e2 cannot use RelayDomain/a/b: no"
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_on_the_wire_says_its_own_hash() {
+    fn wire_document_carries_hash_of_its_body() {
         let text = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: d}\nspec: {domain: a.example, inbound: {}}\n";
         let compiled = resource::compile_dir(vec![("d.yaml".into(), text.into())]).unwrap();
         let wire = to_wire(&compiled.documents[0]);

@@ -49,7 +49,7 @@ pub fn write_key(
     algorithm: DkimAlgorithm,
 ) -> Result<NewKey, Failure> {
     let private = dkim::generate(algorithm).map_err(Failure::failed)?;
-    let public = PublicKey::of_private(&private).map_err(Failure::failed)?;
+    let public = PublicKey::from_private(&private).map_err(Failure::failed)?;
     let file = dir.join(SECRETS).join(secret).join(KEY_FILE);
     new_file::write(&file, &private.pem())?;
     let record = Record::txt(&dkim::record_name(selector, domain), public.record());
@@ -61,13 +61,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_fits_the_key_and_a_key_is_never_replaced() {
+    fn record_matches_key_and_key_is_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let write = || write_key(dir.path(), "k", "s1", "a.example", DkimAlgorithm::Ed25519);
         let key = write().unwrap();
         assert!(write().is_err());
         let private = keys::read_private_key(&key.file).unwrap();
-        let public = PublicKey::of_private(&private).unwrap();
+        let public = PublicKey::from_private(&private).unwrap();
         assert_eq!(key.record.name, "s1._domainkey.a.example");
         assert_eq!(key.record.value, public.record());
     }

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::settings;
 
 /// Octets of one string of a TXT record; what is longer has to be split in a zone file.
-const STRING_OCTETS_MAX: usize = 255;
+const STRING_BYTES_MAX: usize = 255;
 
 /// A list of RelayDomains as kubectl gives it.
 #[derive(Debug, Deserialize)]
@@ -73,16 +73,16 @@ pub async fn run(settings: settings::DomainRecords) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read(output: &Output, everywhere: bool) -> Result<Vec<Item>, Failure> {
+fn read(output: &Output, all_namespaces: bool) -> Result<Vec<Item>, Failure> {
     if !output.status.success() {
-        let hint = match everywhere {
+        let hint = match all_namespaces {
             true => "; who may not look into all namespaces names one with --namespace",
             false => "",
         };
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(Failure::Unreachable(format!(
             "kubectl: {}{hint}",
-            said.trim()
+            stderr.trim()
         )));
     }
     let list: List = serde_json::from_slice(&output.stdout).map_err(|error| {
@@ -137,7 +137,7 @@ fn text(item: &Item) -> String {
         );
         for value in &record.values {
             out += &format!("  one string:  {value}\n");
-            if value.len() > STRING_OCTETS_MAX {
+            if value.len() > STRING_BYTES_MAX {
                 out += "  A provider's web page takes it as it is. A zone file needs strings of at most 255 octets:\n";
             }
             out += &format!(
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_record_is_shown_whole_and_in_strings_that_a_zone_file_takes() {
+    fn long_record_is_shown_whole_and_split_for_zone_files() {
         let long = format!("v=DKIM1; k=rsa; p={}", "A".repeat(392));
         let list = serde_json::json!({"items": [{
             "metadata": {"namespace": "mail", "name": "example"},
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubectl_says_is_passed_on() {
+    fn kubectl_error_is_passed_on() {
         let output = Output {
             status: std::os::unix::process::ExitStatusExt::from_raw(256),
             stdout: Vec::new(),

@@ -12,7 +12,7 @@ use proto::v1::{ConfigAudience, ConfigListed};
 use resource::kind_named;
 use serde_json::{Value, json};
 
-use super::config::{short_hash, warn_of_files};
+use super::config::{short_hash, warn_about_local_config};
 use super::table::{plain, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
@@ -69,9 +69,9 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let view = client.config().status().await?;
     if view.documents.is_empty() {
-        say_that_nothing_is_declared(&view);
+        explain_empty_config(&view);
     } else {
-        warn_of_files(&view);
+        warn_about_local_config(&view);
     }
     let wanted = |key: &str| {
         let mut parts = key.splitn(3, '/');
@@ -104,7 +104,7 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
         read_bodies(&client).await?
     };
     let all = view.documents.iter().map(|one| one.key.as_str());
-    let signed = meaning::Signed::of(all, &bodies);
+    let signed = meaning::SignedDomains::from_documents(all, &bodies);
     let shown = found.iter().map(|one| {
         let body = bodies.get(&one.key);
         let means = |body: &Bytes| meaning::of(&one.key, body, &signed);
@@ -134,15 +134,15 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
 /// The bodies of the documents that the caller may read, by key.
 pub async fn read_bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure> {
     let mut stream = client.config().watch();
-    let news = tokio::time::timeout(WAIT, stream.next()).await;
-    let news =
-        news.map_err(|_| Failure::Unreachable("no answer from the control group's leader".into()))?;
-    let documents = news.upserts.into_iter();
+    let update = tokio::time::timeout(WAIT, stream.next()).await;
+    let update = update
+        .map_err(|_| Failure::Unreachable("no answer from the control group's leader".into()))?;
+    let documents = update.upserts.into_iter();
     Ok(documents.map(|one| (one.key, one.body)).collect())
 }
 
 /// An empty table alone would leave a person with the question why mail is relayed nevertheless, or why not.
-fn say_that_nothing_is_declared(view: &ConfigView) {
+fn explain_empty_config(view: &ConfigView) {
     let mut files: Vec<&str> = view.nodes.iter().map(|node| node.files.as_str()).collect();
     files.retain(|files| !files.is_empty());
     files.sort_unstable();
@@ -158,7 +158,7 @@ fn say_that_nothing_is_declared(view: &ConfigView) {
 }
 
 fn row(one: &ConfigListed, body: &Value) -> Vec<String> {
-    let says = match body {
+    let summary = match body {
         Value::Null => "sealed, for delivery nodes only".to_owned(),
         body => plain(body["says"].as_str().unwrap_or_default()),
     };
@@ -168,7 +168,7 @@ fn row(one: &ConfigListed, body: &Value) -> Vec<String> {
         one.generation.to_string(),
         one.revision.to_string(),
         short_hash(&one.sha256),
-        says,
+        summary,
     ]
 }
 
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_is_known_in_any_case_and_in_plural_and_another_is_an_error_that_lists_them() {
+    fn kind_ignores_case_and_plural_and_error_lists_valid_kinds() {
         for text in ["RelayDomain", "relaydomain", "relaydomains", "RDOM"] {
             assert_eq!(kind(text), Ok("RelayDomain"), "{text}");
         }

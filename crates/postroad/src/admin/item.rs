@@ -6,7 +6,7 @@ use proto::v1::{ItemRef, ItemSummary};
 use proto::{WAITING_FOR_LIMIT, ulid};
 use serde_json::{Value, json};
 
-use crate::admin::table::{cut, from_now, plain, size, span};
+use crate::admin::table::{from_now, plain, size, span, truncate_text};
 
 /// Columns of [`row`].
 pub const HEADING: [&str; 10] = [
@@ -14,7 +14,7 @@ pub const HEADING: [&str; 10] = [
 ];
 
 /// Letters of a reason in a table: a line stays readable, and `-o json` and `queue show` have all of it.
-const REASON_MAX: usize = 120;
+const REASON_CHARS_MAX: usize = 120;
 
 /// A line of a table.
 pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
@@ -32,7 +32,7 @@ pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
         size(item.size),
         sender(&item.return_path),
         to(item),
-        cut(&plain(&reason(item)), REASON_MAX),
+        truncate_text(&plain(&reason(item)), REASON_CHARS_MAX),
     ]
 }
 
@@ -40,7 +40,7 @@ pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
 pub fn json(item: &ItemSummary) -> Value {
     // What the queue says comes first: a deferral's text is the same whoever has the item now.
     let reason = match item.reason.as_str() {
-        said if !said.is_empty() && item.limit.is_empty() => said.to_owned(),
+        stored if !stored.is_empty() && item.limit.is_empty() => stored.to_owned(),
         _ => reason(item),
     };
     json!({
@@ -64,7 +64,7 @@ pub fn tries(item: &ItemSummary) -> u32 {
 
 /// Gives untried items the limit of the mail ahead of them. The queue knows a limit only for items
 /// that a delivery node has or has parked.
-pub fn share_limits(items: &mut [ItemSummary]) {
+pub fn propagate_limits(items: &mut [ItemSummary]) {
     let route = |item: &ItemSummary| {
         let sender_domain = item.return_path.rsplit_once('@').unwrap_or_default().1;
         let (destination, tenant) = (item.destination.as_str(), item.tenant.as_str());
@@ -184,7 +184,7 @@ mod tests {
 
     /// It said "not tried yet", due some minutes ago.
     #[test]
-    fn mail_whose_hosts_are_paused_says_so_and_until_when() {
+    fn paused_item_shows_reason_and_end_of_pause() {
         let paused = ItemSummary {
             due_ms: 1_000,
             paused: "mx.a.example takes no connection: 421 busy".into(),
@@ -204,19 +204,19 @@ mod tests {
 
     /// A reply of half a kilobyte made each line of the table as long; programs want all of it.
     #[test]
-    fn a_long_reason_is_cut_for_people_and_whole_for_programs() {
+    fn long_reason_is_truncated_in_table_but_not_in_json() {
         let long = "535 5.7.8 the smart host refuses the login ".repeat(12);
         let item = item("Waiting", &long);
         let shown = row(&item, 0).pop().unwrap();
         assert!(
-            shown.chars().count() <= REASON_MAX && shown.ends_with('…'),
+            shown.chars().count() <= REASON_CHARS_MAX && shown.ends_with('…'),
             "{shown}"
         );
         assert_eq!(json(&item)["reason"], long);
     }
 
     #[test]
-    fn mail_behind_limited_mail_waits_for_the_same_limit() {
+    fn untried_items_inherit_limit_of_same_route() {
         let mut items = [
             ItemSummary {
                 limit: "1 an hour".into(),
@@ -229,7 +229,7 @@ mod tests {
                 ..item("Waiting", "")
             },
         ];
-        share_limits(&mut items);
+        propagate_limits(&mut items);
         let limited = "waiting for a limit: 1 an hour";
         assert_eq!(
             items.each_ref().map(reason),

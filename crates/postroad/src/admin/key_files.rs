@@ -4,8 +4,8 @@ use std::path::Path;
 
 use keys::{FileError, PrivateKey};
 use resource::dkim::PublicKey;
-use resource::encode::{KeyUse, Named, dkim_key};
-use resource::seal::{Bound, SealingKey, SealingKeys};
+use resource::encode::{DkimKeyInfo, ResourceId, dkim_key};
+use resource::seal::{SealContext, SealingKey, SealingKeys};
 use resource::{Document, KeyFile};
 
 use crate::declared::read_sealing_keys;
@@ -24,7 +24,7 @@ pub const KEY_FILE: &str = "private.key";
 pub fn read(dir: &Path, key: &KeyFile) -> Result<(PrivateKey, PublicKey), FileError> {
     let path = dir.join(SECRETS).join(&key.secret_name).join(KEY_FILE);
     let private = keys::read_private_key(&path)?;
-    match PublicKey::of_private(&private) {
+    match PublicKey::from_private(&private) {
         Ok(public) => Ok((private, public)),
         Err(fault) => Err(FileError::Content { path, fault }),
     }
@@ -85,13 +85,13 @@ pub fn seal(
                 continue;
             }
         };
-        let bound = Bound::key(cluster_id, &key.domain, &key.selector);
-        let named = Named {
+        let bound = SealContext::key(cluster_id, &key.domain, &key.selector);
+        let named = ResourceId {
             namespace: &key.namespace,
             name: &key.name,
             generation: 0,
         };
-        let of = KeyUse {
+        let of = DkimKeyInfo {
             domain: &key.domain,
             selector: &key.selector,
             algorithm: public.algorithm,

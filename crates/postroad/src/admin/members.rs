@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::settings::{self, MembersCommand, Output};
 
 /// Between two looks at a node that leaves.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Asks or acts.
 pub async fn run(command: MembersCommand) -> Result<(), Failure> {
@@ -100,20 +100,20 @@ fn node_row(node: &MemberNode) -> Vec<String> {
     };
     vec![
         node.node.to_string(),
-        dash(&node.zone),
+        dash_if_empty(&node.zone),
         node.state.clone(),
         node.groups.to_string(),
         node.leads.to_string(),
         heard,
-        dash(&node.version),
-        dash(&node.peer_address),
-        dash(&node.client_address),
-        dash(&node.machine),
+        dash_if_empty(&node.version),
+        dash_if_empty(&node.peer_address),
+        dash_if_empty(&node.client_address),
+        dash_if_empty(&node.machine),
         remarks.join("; "),
     ]
 }
 
-fn dash(text: &str) -> String {
+fn dash_if_empty(text: &str) -> String {
     match text {
         "" => "-".to_owned(),
         text => plain(text),
@@ -133,7 +133,7 @@ async fn remove(settings: settings::MembersRemove) -> Result<(), Failure> {
             println!("node {node} is gone");
             return Ok(());
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

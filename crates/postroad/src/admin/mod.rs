@@ -68,7 +68,7 @@ pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
     let data = data_dir(flags);
     let mut endpoints = flags.queue.clone();
     if endpoints.is_empty() {
-        see_that_it_can_be_read(&data.join("up.json"))?;
+        ensure_readable(&data.join("up.json"))?;
         let found = first_start::read(data)?.ok_or_else(|| {
             Failure::Unreachable(format!(
                 "there is no queue to ask: {} holds none; start `postroad up` here, name its --data, or give --queue \
@@ -88,7 +88,7 @@ pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
         Some(pki) => pki.clone(),
         None => first_start::pki_dir(data, "admin"),
     };
-    see_that_it_can_be_read(&pki.join("tls.key"))?;
+    ensure_readable(&pki.join("tls.key"))?;
     let tls = NodeTls::load(&pki).map_err(Failure::failed)?;
     Ok(QueueClient::new(ClientConfig {
         endpoints,
@@ -98,15 +98,17 @@ pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
 }
 
 /// Data directories and keys are their owner's alone, and commands are typed by somebody else.
-fn see_that_it_can_be_read(file: &Path) -> Result<(), Failure> {
+fn ensure_readable(file: &Path) -> Result<(), Failure> {
     match File::open(file) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(denied(file)),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            Err(permission_denied_error(file))
+        }
         // Other faults are named by who reads.
         _ => Ok(()),
     }
 }
 
-fn denied(file: &Path) -> Failure {
+fn permission_denied_error(file: &Path) -> Failure {
     // What lies in a closed directory has an owner whom nobody else sees.
     let mut seen = file.ancestors().filter_map(|path| path.metadata().ok());
     let owner = seen.next().map_or(0, |found| found.uid());
@@ -138,15 +140,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_somebody_else_is_named_with_its_owner() {
+    fn permission_error_names_the_file_owner() {
         let dir = tempfile::tempdir().unwrap();
         let owner = dir.path().metadata().unwrap().uid();
         // As in a directory that only its owner may look into.
-        let said = denied(&dir.path().join("up.json")).to_string();
-        assert!(said.contains("up.json: it is for the user"), "{said}");
+        let message = permission_denied_error(&dir.path().join("up.json")).to_string();
+        assert!(message.contains("up.json: it is for the user"), "{message}");
         assert!(
-            said.ends_with(&format!("sudo -u '#{owner}' postroad ...")),
-            "{said}"
+            message.ends_with(&format!("sudo -u '#{owner}' postroad ...")),
+            "{message}"
         );
     }
 }

@@ -11,7 +11,7 @@ use super::table::plain;
 /// A warning delays a command by at most this. The queue waits two seconds for a silent node.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Edits by which a name may differ from the one that was meant: two swapped letters count as two.
-const EDITS_MAX: usize = 2;
+const EDIT_DISTANCE_MAX: usize = 2;
 /// Known names that a warning lists: more than there are built-in providers.
 const LISTED_MAX: usize = 30;
 /// Classes of the relay's own mail, which no resource has to name.
@@ -38,7 +38,7 @@ pub async fn warn(client: &QueueClient, selection: Selection<'_>) {
     let mut warnings = warnings(selection, known.as_ref());
     if let (None, Some(tenant)) = (&known, selection.tenant) {
         let tenants = tenants(client).await;
-        warnings.extend(tenants.and_then(|tenants| of_tenant(tenant, &tenants)));
+        warnings.extend(tenants.and_then(|tenants| tenant_warning(tenant, &tenants)));
     }
     for warning in warnings {
         eprintln!("postroad: warning: {}", plain(&warning));
@@ -53,7 +53,7 @@ async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames>
         names: true,
         ..WhyRequest::default()
     };
-    let answer = tokio::time::timeout(TIMEOUT, client.why(request)).await;
+    let answer = tokio::time::timeout(TIMEOUT, client.explain_delay(request)).await;
     answer.ok()?.ok()?.names
 }
 
@@ -64,7 +64,7 @@ pub async fn tenants(client: &QueueClient) -> Option<Vec<String>> {
     Some(view.ok()?.ok()?.tenants).filter(|tenants| !tenants.is_empty())
 }
 
-fn of_tenant(name: &str, known: &[String]) -> Option<String> {
+fn tenant_warning(name: &str, known: &[String]) -> Option<String> {
     (!has(known, name)).then(|| {
         let hint = hint(name, known);
         format!("unknown tenant {name}: no RelayDomain is in that namespace; {hint}")
@@ -84,18 +84,18 @@ fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String>
     all.extend(
         selection
             .provider
-            .and_then(|name| of_provider(name, hosts, &built_in)),
+            .and_then(|name| provider_warning(name, hosts, &built_in)),
     );
     all.extend(
         selection
             .destination
-            .and_then(|name| of_destination(name, hosts)),
+            .and_then(|name| destination_warning(name, hosts)),
     );
     let Some(known) = known else { return all };
     all.extend(
         selection
             .tenant
-            .and_then(|name| of_tenant(name, &known.tenants)),
+            .and_then(|name| tenant_warning(name, &known.tenants)),
     );
     for class in selection.classes {
         if !has(&known.classes, class) && !BUILT_IN_CLASSES.contains(&class.as_str()) {
@@ -108,7 +108,7 @@ fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String>
     all
 }
 
-fn of_provider(name: &str, known: &KnownNames, built_in: &Pacing) -> Option<String> {
+fn provider_warning(name: &str, known: &KnownNames, built_in: &Pacing) -> Option<String> {
     if has(&known.first_hosts, name) {
         return None;
     }
@@ -145,7 +145,7 @@ fn of_provider(name: &str, known: &KnownNames, built_in: &Pacing) -> Option<Stri
     })
 }
 
-fn of_destination(name: &str, known: &KnownNames) -> Option<String> {
+fn destination_warning(name: &str, known: &KnownNames) -> Option<String> {
     let what = if has(&known.providers, name) {
         "is a provider; name one of its domains"
     } else if has(&known.first_hosts, name) || has(&known.standby_hosts, name) {
@@ -166,16 +166,20 @@ fn has(names: &[String], name: &str) -> bool {
 
 fn hint(name: &str, known: &[String]) -> String {
     let name = name.to_ascii_lowercase();
-    match known.iter().map(|one| (edits(&name, one), one)).min() {
+    match known
+        .iter()
+        .map(|one| (edit_distance(&name, one), one))
+        .min()
+    {
         None => "none is declared".to_owned(),
-        Some((count, near)) if count <= EDITS_MAX => format!("did you mean {near}?"),
+        Some((count, near)) if count <= EDIT_DISTANCE_MAX => format!("did you mean {near}?"),
         Some(_) if known.len() > LISTED_MAX => "check the spelling".to_owned(),
         Some(_) => format!("the known ones are {}", known.join(", ")),
     }
 }
 
 /// The Levenshtein distance of two ASCII texts.
-fn edits(from: &str, to: &str) -> usize {
+fn edit_distance(from: &str, to: &str) -> usize {
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for a in from.bytes() {
         let mut diagonal = row[0];

@@ -9,22 +9,22 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 use sasl::Secret;
 
 use crate::failure::Failure;
-use crate::secret_files::{PASSWORD_OCTETS_MAX, one_line};
+use crate::secret_files::{PASSWORD_BYTES_MAX, one_line};
 
 /// Letters and digits that nobody takes for others, also on paper.
-const LETTERS: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
+const ALPHABET: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 /// Letters of a password: 24 of 57 kinds are 139 bits.
 const LENGTH: usize = 24;
 /// Where a password stands that is for one command.
-const VARIABLE: &str = "POSTROAD_PASSWORD";
+const PASSWORD_ENV_VAR: &str = "POSTROAD_PASSWORD";
 /// The terminal, also when standard input is something else.
 const TERMINAL: &str = "/dev/tty";
 /// The longest line that a Linux terminal delivers, in bytes. One read returns all of it.
 const LINE_BYTES_MAX: usize = 4096;
 
 /// A new one. Nobody can guess it, so what is kept of it gives nothing away.
-pub fn by_chance() -> Secret {
-    let letter = |_| char::from(LETTERS[rand::random_range(0..LETTERS.len())]);
+pub fn generate() -> Secret {
+    let letter = |_| char::from(ALPHABET[rand::random_range(0..ALPHABET.len())]);
     (0..LENGTH).map(letter).collect::<String>().into()
 }
 
@@ -33,16 +33,16 @@ pub fn by_chance() -> Secret {
 /// # Errors
 /// There is none, or it is no password.
 pub fn from_stdin() -> Result<Secret, Failure> {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     // One octet more shows that it is too long.
     let read = io::stdin()
-        .take(PASSWORD_OCTETS_MAX as u64 + 4)
-        .read_to_end(&mut octets);
+        .take(PASSWORD_BYTES_MAX as u64 + 4)
+        .read_to_end(&mut bytes);
     read.map_err(|error| Failure::Failed(format!("cannot read standard input: {error}")))?;
-    let text = String::from_utf8_lossy(&octets);
+    let text = String::from_utf8_lossy(&bytes);
     let line = one_line(&text);
     let line =
-        line.map_err(|why| Failure::usage(format!("the password on standard input {why}")))?;
+        line.map_err(|reason| Failure::usage(format!("the password on standard input {reason}")))?;
     Ok(line.into())
 }
 
@@ -50,20 +50,20 @@ pub fn from_stdin() -> Result<Secret, Failure> {
 ///
 /// # Errors
 /// There is none.
-pub fn to_log_in(username: &str, file: Option<&Path>) -> Result<Secret, Failure> {
+pub fn for_login(username: &str, file: Option<&Path>) -> Result<Secret, Failure> {
     if let Some(path) = file {
         let text = keys::read_text(path).map_err(Failure::failed)?;
         let line = one_line(&text);
-        let path = keys::shown_path(path);
+        let path = keys::redacted_path(path);
         return line
             .map(Secret::from)
-            .map_err(|why| Failure::Failed(format!("{path} {why}")));
+            .map_err(|reason| Failure::Failed(format!("{path} {reason}")));
     }
-    match std::env::var(VARIABLE) {
+    match std::env::var(PASSWORD_ENV_VAR) {
         Ok(text) if !text.is_empty() => Ok(text.into()),
         _ => from_terminal(username).map_err(|error| {
             Failure::usage(format!(
-                "the password of {username} is needed, and there is no terminal to ask ({error}): give --password-file FILE, or set {VARIABLE}"
+                "the password of {username} is needed, and there is no terminal to ask ({error}): give --password-file FILE, or set {PASSWORD_ENV_VAR}"
             ))
         }),
     }
@@ -100,12 +100,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_by_chance_has_128_bits_and_can_be_copied_by_hand() {
-        assert!(LENGTH as f64 * (LETTERS.len() as f64).log2() > 128.0);
-        let (one, other) = (by_chance(), by_chance());
+    fn generated_password_has_128_bits_and_no_ambiguous_letters() {
+        assert!(LENGTH as f64 * (ALPHABET.len() as f64).log2() > 128.0);
+        let (one, other) = (generate(), generate());
         assert_ne!(one, other);
         let text = one.expose();
-        assert!(text.len() == LENGTH && text.bytes().all(|octet| octet.is_ascii_alphanumeric()));
+        assert!(text.len() == LENGTH && text.bytes().all(|byte| byte.is_ascii_alphanumeric()));
         assert!(!text.contains(['0', 'O', '1', 'l', 'I']), "{text}");
     }
 }

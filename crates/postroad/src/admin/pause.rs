@@ -4,7 +4,7 @@ use proto::QueueClient;
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
 use serde_json::{Value, json};
 
-use super::history::text::{or, time_ahead};
+use super::history::text::{or_fallback, time_ahead};
 use super::names::{self, Selection};
 use super::table::{plain, table};
 use super::{actor, connect, now_ms, print_json};
@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::settings::Output;
 use crate::settings::pacing::{Pause, Resume, Selector};
 
-const EXPIRES: &str = "Paused mail is still accepted, and it still expires (spec.retry.giveUpAfterHours of the RelayCluster).\n";
+const EXPIRY_NOTE: &str = "Paused mail is still accepted, and it still expires (spec.retry.giveUpAfterHours of the RelayCluster).\n";
 
 /// Pauses mail, or lists the pauses.
 ///
@@ -35,7 +35,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
         resume: false,
     };
     let client = connect(&settings.connection)?;
-    let answer = ask(&client, request).await?;
+    let answer = request_pause(&client, request).await?;
     let selection = Selection {
         tenant: settings.selector.tenant.as_deref(),
         classes: settings.selector.class.as_slice(),
@@ -46,7 +46,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
     match (settings.output, chosen) {
         (Output::Json, _) => print_json(&to_json(&answer)),
         (Output::Table, None) => print!("{}", list(&answer.pauses, now_ms())),
-        (Output::Table, Some(pause)) => print!("{}", paused(&pause, &answer, now_ms())),
+        (Output::Table, Some(pause)) => print!("{}", describe_pause(&pause, &answer, now_ms())),
     }
     Ok(())
 }
@@ -66,10 +66,10 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
         for_ms: 0,
         resume: true,
     };
-    let answer = ask(&connect(&settings.connection)?, request).await?;
+    let answer = request_pause(&connect(&settings.connection)?, request).await?;
     match settings.output {
         Output::Json => print_json(&to_json(&answer)),
-        Output::Table => print!("{}", resumed(&pause, &answer, now_ms())),
+        Output::Table => print!("{}", describe_resume(&pause, &answer, now_ms())),
     }
     Ok(())
 }
@@ -92,7 +92,10 @@ fn key(pause: &ManualPause) -> [&str; 3] {
 }
 
 /// Sends the request, and turns a refusal into an error.
-pub async fn ask(client: &QueueClient, request: PauseRequest) -> Result<PauseResponse, Failure> {
+pub async fn request_pause(
+    client: &QueueClient,
+    request: PauseRequest,
+) -> Result<PauseResponse, Failure> {
     let answer = client.pause(request).await?;
     match answer.refusal.is_empty() {
         true => Ok(answer),
@@ -118,16 +121,19 @@ fn until(pause: &ManualPause, now: u64) -> String {
     }
 }
 
-fn paused(asked: &ManualPause, answer: &PauseResponse, now: u64) -> String {
-    let what = mail(asked);
-    match answer.pauses.iter().find(|one| key(one) == key(asked)) {
-        Some(pause) => format!("pause: {what} waits until {}\n{EXPIRES}", until(pause, now)),
+fn describe_pause(requested: &ManualPause, answer: &PauseResponse, now: u64) -> String {
+    let what = mail(requested);
+    match answer.pauses.iter().find(|one| key(one) == key(requested)) {
+        Some(pause) => format!(
+            "pause: {what} waits until {}\n{EXPIRY_NOTE}",
+            until(pause, now)
+        ),
         None => format!("pause: the pause of {what} has already ended\n"),
     }
 }
 
-fn resumed(asked: &ManualPause, answer: &PauseResponse, now: u64) -> String {
-    let (what, left) = (mail(asked), list(&answer.pauses, now));
+fn describe_resume(requested: &ManualPause, answer: &PauseResponse, now: u64) -> String {
+    let (what, left) = (mail(requested), list(&answer.pauses, now));
     match (answer.changed, answer.pauses.is_empty()) {
         (true, true) => format!("resume: the pause of {what} has ended\n"),
         (true, false) => format!("resume: the pause of {what} has ended; these remain:\n{left}"),
@@ -143,7 +149,9 @@ fn list(pauses: &[ManualPause], now: u64) -> String {
         return "nothing is paused\n".into();
     }
     let row = |pause: &ManualPause| {
-        let mut row = key(pause).map(|name| plain(or(name, "*"))).to_vec();
+        let mut row = key(pause)
+            .map(|name| plain(or_fallback(name, "*")))
+            .to_vec();
         row.extend([until(pause, now), plain(&pause.actor), plain(&pause.reason)]);
         row
     };
@@ -201,16 +209,16 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_says_its_own_end_and_that_mail_expires() {
+    fn pause_output_shows_end_time_and_expiry_note() {
         let both = answer(true, vec![gmail("", 0), gmail("shop", 3_600_000)]);
-        let text = paused(&gmail("shop", 0), &both, 0);
+        let text = describe_pause(&gmail("shop", 0), &both, 0);
         let first =
             "pause: mail to gmail of tenant shop waits until 1970-01-01T01:00:00Z (in 1h 0m)\n";
         assert!(
             text.starts_with(first) && text.contains("still expires"),
             "{text}"
         );
-        assert!(paused(&gmail("", 0), &both, 0).contains("waits until resumed\n"));
+        assert!(describe_pause(&gmail("", 0), &both, 0).contains("waits until resumed\n"));
         assert_eq!(to_json(&both)["pauses"][0]["until_ms"], Value::Null);
         assert_eq!(to_json(&both)["pauses"][1]["until_ms"], 3_600_000);
     }
@@ -224,18 +232,19 @@ mod tests {
     }
 
     #[test]
-    fn resume_says_what_changed_and_what_is_still_paused() {
-        let said = |changed, pauses| resumed(&gmail("", 0), &answer(changed, pauses), 0);
+    fn resume_output_shows_change_and_remaining_pauses() {
+        let output_for =
+            |changed, pauses| describe_resume(&gmail("", 0), &answer(changed, pauses), 0);
         assert_eq!(
-            said(true, vec![]),
+            output_for(true, vec![]),
             "resume: the pause of mail to gmail has ended\n"
         );
         assert_eq!(
-            said(false, vec![]),
+            output_for(false, vec![]),
             "resume: nothing changed, as nothing is paused\n"
         );
         for changed in [true, false] {
-            let text = said(changed, vec![gmail("shop", 0)]);
+            let text = output_for(changed, vec![gmail("shop", 0)]);
             assert_eq!(text.contains("nothing changed"), !changed, "{text}");
             assert!(text.contains("\ngmail     shop"), "{text}");
         }

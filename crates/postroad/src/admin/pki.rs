@@ -34,9 +34,9 @@ pub fn run(command: PkiCommand) -> Result<(), Failure> {
                 }
                 (Role::Tenant, None, name) => {
                     let name = name.unwrap_or_default();
-                    resource::parse_label(&name).map_err(|why| {
+                    resource::parse_label(&name).map_err(|reason| {
                         Failure::usage(format!(
-                            "a tenant's certificate needs its namespace in --name: {why}"
+                            "a tenant's certificate needs its namespace in --name: {reason}"
                         ))
                     })?
                 }

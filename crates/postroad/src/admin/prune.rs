@@ -7,19 +7,21 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use proto::QueueClient;
-use proto::client::{FormerDomain, PutChange};
+use proto::client::{PutChange, RemovedDomain};
 use proto::v1::ConfigDocument;
-use resource::{DocumentKey, DocumentKind, HEARD_MS, Retired, domain_of_key, retire};
+use resource::{
+    DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire,
+};
 
 use super::config::{failure, to_wire};
 use crate::failure::Failure;
 
 /// All documents are there within this, or nobody leads.
-const BODIES: Duration = Duration::from_secs(15);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Nodes that are there know a change within this. Where one does not, domains stay retired until the next time.
-const KNOWN: Duration = Duration::from_secs(5);
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks at who knows it.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Keys of the documents of this writer that [`put`] would take away.
 ///
@@ -30,7 +32,7 @@ pub async fn gone(
     writer: &str,
     declared: &[ConfigDocument],
 ) -> Result<Vec<String>, Failure> {
-    let gone = look(client, writer, declared).await?;
+    let gone = find_removed(client, writer, declared).await?;
     let before: BTreeSet<String> = gone
         .retired
         .iter()
@@ -50,16 +52,16 @@ pub async fn put(
     writer: &str,
     declared: Vec<ConfigDocument>,
 ) -> Result<u64, Failure> {
-    let gone = look(client, writer, &declared).await?;
+    let gone = find_removed(client, writer, &declared).await?;
     let first = gone.change(declared.clone(), |_| true);
     let config = client.config();
     let revision = config.put(writer, None, first.clone()).await;
     let revision = revision.map_err(failure)?;
-    if gone.retired.is_empty() || !all_know(client, revision).await? {
+    if gone.retired.is_empty() || !wait_for_acks(client, revision).await? {
         return Ok(revision);
     }
-    let former: Vec<FormerDomain<'_>> = gone.retired.iter().map(former).collect();
-    let needed = client.admin().needed(&former).await?;
+    let former: Vec<RemovedDomain<'_>> = gone.retired.iter().map(former).collect();
+    let needed = client.admin().domains_still_needed(&former).await?;
     let needed: BTreeSet<&DocumentKey> = gone
         .retired
         .iter()
@@ -83,17 +85,17 @@ pub async fn put(
     config.put(writer, None, rest).await.map_err(failure)
 }
 
-fn former(one: &Retired) -> FormerDomain<'_> {
-    FormerDomain {
+fn former(one: &RetiredDomain) -> RemovedDomain<'_> {
+    RemovedDomain {
         domain: &one.domain,
         tenant: &one.tenant,
         signs: one.signs,
-        until_ms: one.since_ms.saturating_add(HEARD_MS),
+        until_ms: one.since_ms.saturating_add(RETIREMENT_GRACE_MS),
     }
 }
 
-async fn all_know(client: &QueueClient, revision: u64) -> Result<bool, Failure> {
-    let until = Instant::now() + KNOWN;
+async fn wait_for_acks(client: &QueueClient, revision: u64) -> Result<bool, Failure> {
+    let until = Instant::now() + ACK_TIMEOUT;
     loop {
         let view = client.config().writers_and_nodes().await?;
         if view.nodes.iter().all(|node| node.acknowledged >= revision) {
@@ -102,24 +104,24 @@ async fn all_know(client: &QueueClient, revision: u64) -> Result<bool, Failure> 
         if Instant::now() >= until {
             return Ok(false);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// What a writer has in the queue and declares no more.
 #[derive(Debug, Default)]
-struct Gone {
+struct RemovedDocuments {
     /// Of all documents.
     keys: Vec<String>,
     /// The domains among them.
-    retired: Vec<Retired>,
+    retired: Vec<RetiredDomain>,
 }
 
-async fn look(
+async fn find_removed(
     client: &QueueClient,
     writer: &str,
     declared: &[ConfigDocument],
-) -> Result<Gone, Failure> {
+) -> Result<RemovedDocuments, Failure> {
     let view = client.config().status().await?;
     let names: BTreeSet<&str> = declared.iter().map(|one| one.key.as_str()).collect();
     let own = view.documents.iter().filter(|one| one.writer == writer);
@@ -142,7 +144,7 @@ async fn look(
         }
     }
     let keys = gone.into_iter().map(|one| one.key.clone()).collect();
-    Ok(Gone { keys, retired })
+    Ok(RemovedDocuments { keys, retired })
 }
 
 fn now_ms() -> u64 {
@@ -153,21 +155,21 @@ fn now_ms() -> u64 {
 /// The documents themselves: the queue lists them without.
 async fn bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure> {
     let mut stream = client.config().watch();
-    let news = tokio::time::timeout(BODIES, stream.next()).await;
-    let news =
-        news.map_err(|_| Failure::Unreachable("no answer from the control group's leader".into()))?;
-    let bodies = news.upserts.into_iter().map(|one| (one.key, one.body));
+    let update = tokio::time::timeout(FETCH_TIMEOUT, stream.next()).await;
+    let update = update
+        .map_err(|_| Failure::Unreachable("no answer from the control group's leader".into()))?;
+    let bodies = update.upserts.into_iter().map(|one| (one.key, one.body));
     Ok(bodies.collect())
 }
 
-impl Gone {
+impl RemovedDocuments {
     /// Retired domains that are `needed` stay, with their signing keys and their smart hosts' logins as they are; everything else goes.
     fn change(
         &self,
         declared: Vec<ConfigDocument>,
         needed: impl Fn(&DocumentKey) -> bool,
     ) -> PutChange {
-        let stays: Vec<&Retired> = self
+        let stays: Vec<&RetiredDomain> = self
             .retired
             .iter()
             .filter(|one| needed(&one.document.key))
@@ -210,13 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_that_mail_needs_is_retired_with_its_keys_and_the_others_are_deleted() {
+    fn needed_domain_is_retired_with_keys_and_others_are_deleted() {
         let retired = ["old", "shop"].map(|name| {
             let former = documents(name).remove(0);
             let key = former.key.parse().expect("a key");
             retire(key, 0, &former.body, 7).expect("it is read")
         });
-        let gone = Gone {
+        let gone = RemovedDocuments {
             keys: [
                 "Credential/default/old",
                 "Credential/default/shop",

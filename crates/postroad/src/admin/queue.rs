@@ -8,7 +8,7 @@ use super::names::{self, Selection};
 use super::table::{plain, table};
 use super::{connect, item, now_ms, print_json};
 use crate::failure::Failure;
-use crate::settings::{self, Filter, Named, Output, QueueCommand};
+use crate::settings::{self, Filter, MessageSelector, Output, QueueCommand};
 
 pub mod act;
 pub mod content;
@@ -82,7 +82,7 @@ async fn summary(settings: settings::Summary) -> Result<(), Failure> {
 async fn list(settings: settings::List) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let (mut items, more) = find(&client, &settings.filter, settings.limit).await?;
-    item::share_limits(&mut items);
+    item::propagate_limits(&mut items);
     if settings.output == Output::Json {
         let items: Vec<Value> = items.iter().map(item::json).collect();
         print_json(&json!({ "items": items, "more": more }));
@@ -101,7 +101,7 @@ async fn list(settings: settings::List) -> Result<(), Failure> {
 }
 
 /// The flags as the queue takes them, for one of their messages or for any.
-pub fn item_filter(filter: &Filter, named: Option<&Named>) -> ItemFilter {
+pub fn item_filter(filter: &Filter, named: Option<&MessageSelector>) -> ItemFilter {
     ItemFilter {
         message: named
             .map(|named| ulid_bytes(named.message))
@@ -136,8 +136,10 @@ async fn find(
     for named in &filter.messages {
         let left = wanted - items.len();
         // One item of a message is found among the others.
-        let asked = named.item.map_or(left, |_| usize::MAX);
-        let (mut found, _) = admin.list(&item_filter(filter, Some(named)), asked).await?;
+        let request_limit = named.item.map_or(left, |_| usize::MAX);
+        let (mut found, _) = admin
+            .list(&item_filter(filter, Some(named)), request_limit)
+            .await?;
         found.retain(|item| {
             let number = item.item.as_ref().map(|item| item.number);
             named.item.is_none() || named.item == number

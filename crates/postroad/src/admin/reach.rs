@@ -19,25 +19,25 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A server that says nothing for so long may be waiting for a TLS handshake. It may also only be slow, so it is asked.
-const GREETING_PATIENCE: Duration = Duration::from_secs(3);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A server that was reached.
-pub struct Reached {
+pub struct ServerConnection {
     pub socket: TcpStream,
     /// It speaks only TLS, from the first octet on (RFC 8314).
-    pub begins_with_tls: bool,
+    pub implicit_tls: bool,
 }
 
 /// Connects, and sees whether the server is one that waits for TLS.
 ///
 /// # Errors
 /// What is wrong, and what to do.
-pub fn connect(server: &str) -> Result<Reached, Failure> {
+pub fn connect(server: &str) -> Result<ServerConnection, Failure> {
     connect_until(server, Instant::now() + START_TIMEOUT)
 }
 
 /// Retries until `deadline` while the connection is refused.
-fn connect_until(server: &str, deadline: Instant) -> Result<Reached, Failure> {
+fn connect_until(server: &str, deadline: Instant) -> Result<ServerConnection, Failure> {
     let addresses = addresses(server)?;
     let reason = loop {
         match connect_to_any(server, &addresses) {
@@ -59,7 +59,7 @@ fn connect_until(server: &str, deadline: Instant) -> Result<Reached, Failure> {
 }
 
 /// Tries each address once. The error is that of the last one.
-fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<Reached> {
+fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerConnection> {
     let mut last = io::Error::other("it has no address");
     for &address in addresses {
         let reached = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
@@ -72,14 +72,14 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<Reached>
                     eprintln!("postroad: {server} says nothing yet; its greeting is waited for");
                 }
                 let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-                Ok(Reached {
+                Ok(ServerConnection {
                     socket,
-                    begins_with_tls,
+                    implicit_tls: begins_with_tls,
                 })
             }
-            false => Ok(Reached {
+            false => Ok(ServerConnection {
                 socket,
-                begins_with_tls: false,
+                implicit_tls: false,
             }),
         });
         match greeted {
@@ -92,14 +92,14 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<Reached>
 
 /// The system resolves names and knows no time limit for it.
 fn addresses(server: &str) -> Result<Vec<SocketAddr>, Failure> {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let name = server.to_owned();
     std::thread::spawn(move || {
         let found = name.to_socket_addrs().map(Vec::from_iter);
         // Nobody waits any more when this took too long.
-        let _ = tell.send(found);
+        let _ = sender.send(found);
     });
-    match told.recv_timeout(LOOKUP_TIMEOUT) {
+    match receiver.recv_timeout(LOOKUP_TIMEOUT) {
         Ok(Ok(found)) => Ok(found),
         Ok(Err(error)) => {
             let port = server.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
@@ -122,9 +122,9 @@ fn addresses(server: &str) -> Result<Vec<SocketAddr>, Failure> {
 
 /// No greeting came yet. The octets of one that did stay in the socket.
 fn is_silent(socket: &TcpStream) -> bool {
-    let bounded = socket.set_read_timeout(Some(GREETING_PATIENCE));
-    let heard = bounded.and_then(|()| socket.peek(&mut [0]));
-    heard.is_err_and(|error| {
+    let bounded = socket.set_read_timeout(Some(GREETING_TIMEOUT));
+    let peeked = bounded.and_then(|()| socket.peek(&mut [0]));
+    peeked.is_err_and(|error| {
         matches!(
             error.kind(),
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
@@ -140,7 +140,7 @@ fn begins_with_tls(address: SocketAddr) -> io::Result<bool> {
     let name = ServerName::IpAddress(address.ip().into());
     let mut client = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
     let mut socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-    socket.set_read_timeout(Some(GREETING_PATIENCE))?;
+    socket.set_read_timeout(Some(GREETING_TIMEOUT))?;
     client.write_tls(&mut socket)?;
     // RFC 8446 section 5.1: the type of a record, alert or handshake, and the first octet of its version.
     let mut record = [0; 2];
@@ -163,11 +163,11 @@ mod tests {
             for socket in listener.incoming().map_while(Result::ok) {
                 std::thread::spawn(move || {
                     let mut socket = socket;
-                    let mut said = [0; 64];
-                    let read = socket.read(&mut said).unwrap_or(0);
-                    let _ = socket.write_all(answer(&said[..read]));
+                    let mut received = [0; 64];
+                    let read = socket.read(&mut received).unwrap_or(0);
+                    let _ = socket.write_all(answer(&received[..read]));
                     // Until the client goes.
-                    let _ = socket.read(&mut said);
+                    let _ = socket.read(&mut received);
                 });
             }
         });
@@ -175,13 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_begins_with_tls_is_told_and_a_slow_one_is_waited_for() {
+    fn distinguishes_implicit_tls_from_slow_greeting() {
         // A TLS server answers a greeting of TLS, here with an alert.
-        let tls = server(|said| match said.first() {
+        let tls = server(|received| match received.first() {
             Some(22) => &[21, 3, 3, 0, 2, 2, 40],
             _ => &[],
         });
-        assert!(connect(&tls).unwrap().begins_with_tls);
+        assert!(connect(&tls).unwrap().implicit_tls);
         // One that serves a client after the other.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -192,9 +192,9 @@ mod tests {
                 }
             }
         });
-        assert!(connect(&address).unwrap().begins_with_tls);
+        assert!(connect(&address).unwrap().implicit_tls);
         let slow = server(|_| b"554 input came before the greeting\r\n");
-        assert!(!connect(&slow).unwrap().begins_with_tls);
+        assert!(!connect(&slow).unwrap().implicit_tls);
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_a_port_is_told_how_to_write() {
+    fn missing_port_error_shows_expected_format() {
         let error = connect("127.0.0.1").err().unwrap().to_string();
         assert!(error.contains("write it as HOST:PORT"), "{error}");
     }

@@ -15,20 +15,20 @@ const SHOWN_MAX: usize = 20;
 ///
 /// # Errors
 /// Code 1 when the person says no, 2 when nobody can be asked and `--yes` is missing.
-pub fn confirm(gone: &[String], declared: &[ConfigDocument], yes: bool) -> Result<(), Failure> {
-    if gone.is_empty() {
+pub fn confirm(removed: &[String], declared: &[ConfigDocument], yes: bool) -> Result<(), Failure> {
+    if removed.is_empty() {
         return Ok(());
     }
-    for key in gone.iter().take(SHOWN_MAX) {
+    for key in removed.iter().take(SHOWN_MAX) {
         eprintln!("removes {}", plain(key));
     }
-    if gone.len() > SHOWN_MAX {
-        eprintln!("removes {} more", gone.len() - SHOWN_MAX);
+    if removed.len() > SHOWN_MAX {
+        eprintln!("removes {} more", removed.len() - SHOWN_MAX);
     }
     if yes {
         return Ok(());
     }
-    let none_remains = leaves_no_domain(gone, declared);
+    let none_remains = leaves_no_domain(removed, declared);
     if none_remains {
         eprintln!("no RelayDomain would remain: mail would be refused");
     }
@@ -40,7 +40,7 @@ pub fn confirm(gone: &[String], declared: &[ConfigDocument], yes: bool) -> Resul
             false => Ok(()),
         };
     }
-    eprint!("remove {} document(s)? [y/N] ", gone.len());
+    eprint!("remove {} document(s)? [y/N] ", removed.len());
     let mut answer = String::new();
     let read = std::io::stdin().lock().read_line(&mut answer);
     read.map_err(Failure::failed)?;
@@ -51,9 +51,9 @@ pub fn confirm(gone: &[String], declared: &[ConfigDocument], yes: bool) -> Resul
 }
 
 /// There were RelayDomains, and none is declared any more.
-fn leaves_no_domain(gone: &[String], declared: &[ConfigDocument]) -> bool {
+fn leaves_no_domain(removed: &[String], declared: &[ConfigDocument]) -> bool {
     let is_domain = |key: &str| key.starts_with("RelayDomain/");
-    gone.iter().any(|key| is_domain(key)) && !declared.iter().any(|one| is_domain(&one.key))
+    removed.iter().any(|key| is_domain(key)) && !declared.iter().any(|one| is_domain(&one.key))
 }
 
 #[cfg(test)]
@@ -61,21 +61,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_domain_needs_a_word() {
-        let asked = |stay: &[&str], gone: &[&str]| {
+    fn only_removing_last_domain_needs_confirmation() {
+        let needs_confirmation = |stay: &[&str], removed: &[&str]| {
             let document = |key: &&str| ConfigDocument {
                 key: (*key).into(),
                 ..ConfigDocument::default()
             };
             let stay: Vec<ConfigDocument> = stay.iter().map(document).collect();
-            let gone: Vec<String> = gone.iter().map(|key| (*key).into()).collect();
-            leaves_no_domain(&gone, &stay)
+            let removed: Vec<String> = removed.iter().map(|key| (*key).into()).collect();
+            leaves_no_domain(&removed, &stay)
         };
         let (cluster, one, two) = ("RelayCluster/a/c", "RelayDomain/a/one", "RelayDomain/a/two");
-        assert!(asked(&[], &[one]));
-        assert!(asked(&[cluster], &[one, two]));
-        assert!(!asked(&[one], &[two]));
-        assert!(!asked(&[], &[cluster]));
-        assert!(!asked(&[], &[]));
+        assert!(needs_confirmation(&[], &[one]));
+        assert!(needs_confirmation(&[cluster], &[one, two]));
+        assert!(!needs_confirmation(&[one], &[two]));
+        assert!(!needs_confirmation(&[], &[cluster]));
+        assert!(!needs_confirmation(&[], &[]));
     }
 }

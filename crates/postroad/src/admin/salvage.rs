@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
-use queue_node::salvage::{SalvageError, Salvaged, salvage};
+use queue_node::salvage::{SalvageError, SalvagedMessage, salvage};
 use serde_json::{Value, json};
 
 use super::progress::Progress;
@@ -13,11 +13,11 @@ use crate::private;
 use crate::settings::Salvage;
 
 /// Where copies of the metadata are opened; removed at the end.
-const WORK: &str = ".work";
+const WORK_DIR: &str = ".work";
 
 /// What was found.
 #[derive(Default)]
-struct Found {
+struct SalvageResults {
     written: u64,
     /// Messages whose octets cannot be read, with their envelopes.
     lost: Vec<Value>,
@@ -33,23 +33,27 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
         )));
     }
     private::new_directory(out)?;
-    if fs::read_dir(out).map_err(|e| at(out, e))?.next().is_some() {
+    if fs::read_dir(out)
+        .map_err(|e| path_error(out, e))?
+        .next()
+        .is_some()
+    {
         return Err(Failure::usage(format!(
             "{} is not empty: give a new directory",
             out.display()
         )));
     }
-    let work = out.join(WORK);
-    fs::create_dir(&work).map_err(|e| at(&work, e))?;
-    let mut found = Found::default();
+    let work = out.join(WORK_DIR);
+    fs::create_dir(&work).map_err(|e| path_error(&work, e))?;
+    let mut found = SalvageResults::default();
     let mut progress = Progress::start("Salvaging messages", None);
     let salvaged = salvage(&settings.data, &work, |message| {
         progress.advance(1);
-        found.take(out, message)
+        found.save_message(out, message)
     });
     drop(progress);
     let problems = salvaged.map_err(Failure::failed)?;
-    fs::remove_dir_all(&work).map_err(|e| at(&work, e))?;
+    fs::remove_dir_all(&work).map_err(|e| path_error(&work, e))?;
     let summary = json!({
         "data": settings.data.display().to_string(), "written": found.written, "lost": found.lost, "problems": problems,
     });
@@ -81,16 +85,16 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
     }
 }
 
-impl Found {
-    fn take(&mut self, out: &Path, message: Salvaged) -> Result<(), SalvageError> {
+impl SalvageResults {
+    fn save_message(&mut self, out: &Path, message: SalvagedMessage) -> Result<(), SalvageError> {
         let mut envelope = envelope(&message);
         match &message.body {
             Ok(body) => {
                 write(&out.join(format!("{}.eml", message.id)), body)?;
                 self.written += 1;
             }
-            Err(why) => {
-                envelope["lost"] = json!(why);
+            Err(reason) => {
+                envelope["lost"] = json!(reason);
                 self.lost.push(envelope.clone());
             }
         }
@@ -99,7 +103,7 @@ impl Found {
     }
 }
 
-fn envelope(found: &Salvaged) -> Value {
+fn envelope(found: &SalvagedMessage) -> Value {
     let message = &found.message;
     let items: Vec<Value> = found
         .items
@@ -130,9 +134,9 @@ fn envelope(found: &Salvaged) -> Value {
     })
 }
 
-fn write(path: &Path, octets: &[u8]) -> Result<(), SalvageError> {
+fn write(path: &Path, bytes: &[u8]) -> Result<(), SalvageError> {
     let written = File::create(path).and_then(|mut file| {
-        file.write_all(octets)?;
+        file.write_all(bytes)?;
         file.sync_all()
     });
     written.map_err(|source| SalvageError::Io {
@@ -141,6 +145,6 @@ fn write(path: &Path, octets: &[u8]) -> Result<(), SalvageError> {
     })
 }
 
-fn at(path: &Path, error: std::io::Error) -> Failure {
+fn path_error(path: &Path, error: std::io::Error) -> Failure {
     Failure::Failed(format!("{}: {error}", path.display()))
 }

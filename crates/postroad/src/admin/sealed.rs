@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use prost::Message;
 use proto::QueueClient;
-use resource::encode::{self, Named};
-use resource::seal::{Bound, SealingKeys, SecretBody};
+use resource::encode::{self, ResourceId};
+use resource::seal::{SealContext, SealingKeys, SecretBody};
 use resource::{Compiled, Document};
 
 use super::key_files;
 use crate::failure::Failure;
-use crate::secret_files::{Found, Secrets};
+use crate::secret_files::{LoadedSecrets, Secrets};
 use crate::settings::Apply;
 
 /// The queue tells its cluster's id within this, or nobody is there.
-const WAIT: Duration = Duration::from_secs(15);
+const READY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The sealed documents; those of accounts and CA bundles are added to what was compiled.
 ///
@@ -34,7 +34,7 @@ pub async fn secrets(
     {
         return Ok(Vec::new());
     }
-    let view = client.ready(WAIT).await?;
+    let view = client.ready(READY_TIMEOUT).await?;
     let dir = &settings.files;
     // Whoever applies the same passwords comes to the same documents, so that nodes get only what changed.
     let found = Secrets::new(dir, view.cluster_id()).read(compiled);
@@ -42,7 +42,7 @@ pub async fn secrets(
         return Err(Failure::Failed(found.faults.join("\n")));
     }
     for file in &compiled.ca_files {
-        let named = Named {
+        let named = ResourceId {
             namespace: &file.namespace,
             name: &file.secret_name,
             generation: 0,
@@ -71,7 +71,7 @@ pub async fn secrets(
 }
 
 fn credentials(
-    found: &Found,
+    found: &LoadedSecrets,
     sealing: &SealingKeys,
     cluster_id: &[u8],
 ) -> Result<Vec<Document>, Failure> {
@@ -86,8 +86,8 @@ fn credentials(
             refresh_token: (login.refresh_token.as_ref())
                 .map_or_else(String::new, |token| token.expose().into()),
         };
-        let bound = Bound::credential(cluster_id, namespace, name);
-        let named = Named {
+        let bound = SealContext::credential(cluster_id, namespace, name);
+        let named = ResourceId {
             namespace,
             name,
             generation: 0,

@@ -62,14 +62,14 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
     let reached = reach::connect(server)?;
     let tls = Tls::new(server, &reached.socket, settings.login.tls_ca.as_deref())?;
     let mut stream = Stream::Clear(reached.socket);
-    if reached.begins_with_tls {
-        let secured = stream.secured(&tls);
-        stream = secured.map_err(|why| Failure::Unreachable(format!("{server}: {why}")))?;
+    if reached.implicit_tls {
+        let secured = stream.into_tls(&tls);
+        stream = secured.map_err(|reason| Failure::Unreachable(format!("{server}: {reason}")))?;
     }
-    let outcome = converse(config, stream, &tls, transaction, content.into());
+    let outcome = run_session(config, stream, &tls, transaction, content.into());
     let outcome = outcome.map_err(|ended| {
         let text = format!("{server}: {}", ended.text);
-        match ended.is_about_login {
+        match ended.is_auth_failure {
             true => Failure::Failed(text),
             false => Failure::Unreachable(text),
         }
@@ -89,7 +89,7 @@ pub fn submit(server: SocketAddr, envelope: Envelope, content: Bytes) -> Result<
         envelope,
         size: content.len() as u64,
     };
-    let outcome = converse(config, Stream::Clear(socket), &tls, transaction, content)
+    let outcome = run_session(config, Stream::Clear(socket), &tls, transaction, content)
         .map_err(|ended| Failure::Failed(ended.text))?;
     let mut results = outcome.recipients.iter();
     match results.find(|result| result.verdict != Verdict::Delivered) {
@@ -110,7 +110,7 @@ fn credentials(settings: &settings::Send) -> Result<Option<Credentials>, Failure
                 .into(),
         }),
         (None, Some(username)) => Some(Credentials::Password {
-            password: password::to_log_in(&username, login.password_file.as_deref())?,
+            password: password::for_login(&username, login.password_file.as_deref())?,
             username,
         }),
         (None, None) => None,
@@ -119,16 +119,16 @@ fn credentials(settings: &settings::Send) -> Result<Option<Credentials>, Failure
 
 /// Why a session had no outcome.
 #[derive(Debug)]
-struct Ended {
+struct SessionError {
     text: String,
-    is_about_login: bool,
+    is_auth_failure: bool,
 }
 
-impl From<String> for Ended {
-    fn from(text: String) -> Ended {
-        Ended {
+impl From<String> for SessionError {
+    fn from(text: String) -> SessionError {
+        SessionError {
             text,
-            is_about_login: false,
+            is_auth_failure: false,
         }
     }
 }
@@ -193,13 +193,13 @@ fn crlf(text: &[u8]) -> Vec<u8> {
 /// Drives a session to the outcome; the error says why there is none. The session bounds how long each reply is waited for
 /// (RFC 5321 section 4.5.3.2); each write has the time of a block of content (4.5.3.2.5, "each TCP SEND call"), or a server
 /// that reads no more would hold this for ever.
-fn converse(
+fn run_session(
     config: Config,
     mut stream: Stream,
     tls: &Tls,
     transaction: Transaction,
     content: Bytes,
-) -> Result<Outcome, Ended> {
+) -> Result<Outcome, SessionError> {
     let block = config.timeouts.block;
     let set = stream.socket().set_write_timeout(Some(block));
     set.map_err(|error| error.to_string())?;
@@ -215,11 +215,11 @@ fn converse(
         match session.drain() {
             Output::Write(bytes) => {
                 if let Err(error) = stream.write_all(&bytes).and_then(|()| stream.flush()) {
-                    let why = match is_timeout(&error) {
+                    let reason = match is_timeout(&error) {
                         true => format!("the server took no octets for {block:?}"),
                         false => error.to_string(),
                     };
-                    session.lost(&why, Instant::now());
+                    session.connection_lost(&reason, Instant::now());
                 }
             }
             Output::Ask(question) => {
@@ -229,7 +229,7 @@ fn converse(
                         bytes: content.clone(),
                         last: true,
                     },
-                    Question::PastDot => Answer::Proceed,
+                    Question::ConfirmFinalDot => Answer::Proceed,
                 };
                 session.answer(answer, Instant::now());
             }
@@ -237,14 +237,14 @@ fn converse(
             Output::Broken(failure) if outcome.is_none() => {
                 // What the server said, with its code, which manuals explain.
                 let reply = failure.reply.as_ref().map(ToString::to_string);
-                return Err(Ended {
+                return Err(SessionError {
                     text: plain(&reply.unwrap_or(failure.text)),
-                    is_about_login: failure.stage == Stage::Auth,
+                    is_auth_failure: failure.stage == Stage::Auth,
                 });
             }
             Output::Broken(_) => {}
             Output::StartTls => {
-                stream = stream.secured(tls)?;
+                stream = stream.into_tls(tls)?;
                 session.answer(Answer::Secured, Instant::now());
             }
             Output::Close => {
@@ -257,14 +257,16 @@ fn converse(
                     .max(Duration::from_millis(1));
                 let _ = stream.socket().set_read_timeout(Some(left));
                 match stream.read(&mut buffer) {
-                    Ok(0) => session.lost("the server closed the connection", Instant::now()),
+                    Ok(0) => {
+                        session.connection_lost("the server closed the connection", Instant::now())
+                    }
                     Ok(read) => {
                         session.feed(Bytes::copy_from_slice(&buffer[..read]), Instant::now());
                     }
                     Err(error) if is_timeout(&error) || error.kind() == ErrorKind::Interrupted => {
                         session.tick(Instant::now());
                     }
-                    Err(error) => session.lost(&error.to_string(), Instant::now()),
+                    Err(error) => session.connection_lost(&error.to_string(), Instant::now()),
                 }
             }
         }
@@ -279,7 +281,7 @@ fn is_timeout(error: &io::Error) -> bool {
 fn report(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failure> {
     let mut refused = 0;
     for (recipient, result) in recipients.iter().zip(&outcome.recipients) {
-        let said = match &result.reply {
+        let reply_text = match &result.reply {
             Some(reply) => plain(&reply.to_string()),
             None => plain(&result.text),
         };
@@ -290,7 +292,7 @@ fn report(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failure> {
             Verdict::Deferred => "not now",
             Verdict::Failed => "refused",
         };
-        println!("{recipient}: {verdict}: {said}");
+        println!("{recipient}: {verdict}: {reply_text}");
         refused += usize::from(result.verdict != Verdict::Delivered);
     }
     match refused {
@@ -311,7 +313,7 @@ mod tests {
 
     /// It was written to without a bound.
     #[test]
-    fn a_server_that_reads_no_more_is_given_up() {
+    fn write_times_out_when_server_stops_reading() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let server = std::thread::spawn(move || {
@@ -336,17 +338,17 @@ mod tests {
         let began = Instant::now();
         let tls = Tls::new("localhost", &socket, None).unwrap();
         let stream = Stream::Clear(socket);
-        let outcome = converse(config, stream, &tls, transaction, content.into()).unwrap();
+        let outcome = run_session(config, stream, &tls, transaction, content.into()).unwrap();
         assert!(began.elapsed() < Duration::from_secs(60));
         let result = &outcome.recipients[0];
         assert_eq!(result.verdict, Verdict::Deferred);
-        let said = "while content was sent: the server took no octets for 200ms";
-        assert!(result.text.ends_with(said), "{}", result.text);
+        let reply_text = "while content was sent: the server took no octets for 200ms";
+        assert!(result.text.ends_with(reply_text), "{}", result.text);
         drop(server.join().unwrap());
     }
 
     #[test]
-    fn lines_end_with_crlf_whatever_they_ended_with() {
+    fn line_endings_are_normalized_to_crlf() {
         assert_eq!(crlf(b"a\nb\r\nc"), b"a\r\nb\r\nc\r\n");
         assert_eq!(crlf(b""), b"");
         assert_eq!(crlf(b"\n.\n"), b"\r\n.\r\n");

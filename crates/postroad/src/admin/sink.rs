@@ -10,10 +10,11 @@ use proto::QueueClient;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use webhook::stored::{
-    Action, Answer, CURSORS, Cursor, DeadLetter, REQUESTS, Request, Shard, Stored, delete, put,
+    Action, Answer, CURSOR_PREFIX, Cursor, DeadLetter, REQUEST_PREFIX, Request, Shard,
+    StoredRecord, delete, put,
 };
 
-use super::table::{cut, from_now, plain, table};
+use super::table::{from_now, plain, table, truncate_text};
 use super::{connect, now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
@@ -21,13 +22,13 @@ use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
 /// How long a name is looked for: the sink may have been declared a moment ago.
 const NAME_WAIT: Duration = Duration::from_secs(5);
 /// How long a command waits for a delivery node: enough for a takeover and a slow receiver.
-const ANSWER_WAIT: Duration = Duration::from_secs(90);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The pause between two reads of a record that is waited for.
 const POLL: Duration = Duration::from_millis(250);
 /// The request of an interrupted command expires after this time, which allows for a clock that is a little off.
 const REQUEST_LIFE_MS: u64 = 600_000;
 /// Letters of a response in a table; JSON has all.
-const RESPONSE_LETTERS: usize = 100;
+const RESPONSE_CHARS_MAX: usize = 100;
 
 /// Runs one of the commands.
 pub async fn run(command: SinkCommand) -> Result<(), Failure> {
@@ -37,7 +38,7 @@ pub async fn run(command: SinkCommand) -> Result<(), Failure> {
         }
         SinkCommand::Test(sink) => {
             let (shards, name) = find(&sink).await?;
-            let answer = ask(&shards[0], &name, Action::Test(())).await?;
+            let answer = send_request(&shards[0], &name, Action::Test(())).await?;
             println!(
                 "{name}: {} sent a test event; {}",
                 plain(&answer.node),
@@ -54,7 +55,7 @@ pub async fn run(command: SinkCommand) -> Result<(), Failure> {
                 ));
             }
             let (shards, name) = find(&sink).await?;
-            ask_all(&shards, &name, Action::Replay(since_ms)).await?;
+            send_request_to_all(&shards, &name, Action::Replay(since_ms)).await?;
             let since = from_now(since_ms, now);
             println!(
                 "{name}: the events since {since} will be sent again; `postroad sink list` shows the progress"
@@ -85,11 +86,13 @@ async fn find(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
     let shards = shards(&sink.connection).await?;
     let (began, suffix) = (Instant::now(), format!("/{}", sink.name));
     loop {
-        let cursors = shards[0].list::<Cursor>(CURSORS).await?;
+        let cursors = shards[0].list::<Cursor>(CURSOR_PREFIX).await?;
         let matching = cursors
             .iter()
             .filter(|found| found.expires_ms == 0 && found.key.ends_with(&suffix));
-        let names: Vec<&str> = matching.map(|found| &found.key[CURSORS.len()..]).collect();
+        let names: Vec<&str> = matching
+            .map(|found| &found.key[CURSOR_PREFIX.len()..])
+            .collect();
         match names[..] {
             [name] => return Ok((shards, name.to_owned())),
             [] if began.elapsed() < NAME_WAIT => sleep(POLL).await,
@@ -110,8 +113,8 @@ async fn find(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
 }
 
 /// Has the shard's owner do something.
-pub async fn ask(shard: &Shard, sink: &str, action: Action) -> Result<Answer, Failure> {
-    let key = format!("{REQUESTS}{sink}/{:016x}", rand::random::<u64>());
+pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<Answer, Failure> {
+    let key = format!("{REQUEST_PREFIX}{sink}/{:016x}", rand::random::<u64>());
     let request = Request {
         sink: sink.to_owned(),
         action: Some(action),
@@ -121,7 +124,7 @@ pub async fn ask(shard: &Shard, sink: &str, action: Action) -> Result<Answer, Fa
         .write(put(&key, &request, now_ms() + REQUEST_LIFE_MS))
         .await?;
     let (began, mut answer) = (Instant::now(), None);
-    while answer.is_none() && began.elapsed() < ANSWER_WAIT {
+    while answer.is_none() && began.elapsed() < RESPONSE_TIMEOUT {
         sleep(POLL).await;
         let found = shard.get::<Request>(&key).await?;
         let found = found.ok_or_else(|| {
@@ -137,23 +140,30 @@ pub async fn ask(shard: &Shard, sink: &str, action: Action) -> Result<Answer, Fa
             "{sink}, on {node}: {text}"
         )))),
         None => Err(Failure::Unreachable(format!(
-            "no delivery node answered for shard {} within {ANSWER_WAIT:?}; check that one is running, and repeat the command",
+            "no delivery node answered for shard {} within {RESPONSE_TIMEOUT:?}; check that one is running, and repeat the command",
             shard.number
         ))),
     }
 }
 
 /// Waits for every shard, also after one has failed.
-pub async fn ask_all(shards: &[Shard], sink: &str, action: Action) -> Result<(), Failure> {
-    let answers = join_all(shards.iter().map(|shard| ask(shard, sink, action))).await;
+pub async fn send_request_to_all(
+    shards: &[Shard],
+    sink: &str,
+    action: Action,
+) -> Result<(), Failure> {
+    let answers = join_all(shards.iter().map(|shard| send_request(shard, sink, action))).await;
     answers.into_iter().try_for_each(|answer| answer.map(drop))
 }
 
 /// A dead letter with its shard.
-pub type Letter<'a> = (&'a Shard, Stored<DeadLetter>);
+pub type ShardDeadLetter<'a> = (&'a Shard, StoredRecord<DeadLetter>);
 
 /// A sink's dead letters, the oldest first.
-pub async fn letters<'a>(shards: &'a [Shard], sink: &str) -> Result<Vec<Letter<'a>>, Failure> {
+pub async fn letters<'a>(
+    shards: &'a [Shard],
+    sink: &str,
+) -> Result<Vec<ShardDeadLetter<'a>>, Failure> {
     let lists = try_join_all(shards.iter().map(|shard| shard.dead_letters(sink))).await?;
     let mut all = Vec::new();
     for (shard, list) in shards.iter().zip(lists) {
@@ -168,7 +178,7 @@ async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
     let found = letters(&shards, &name).await?;
     let count = found.len();
     if settings.redeliver {
-        let result = ask_all(&shards, &name, Action::Redeliver(())).await;
+        let result = send_request_to_all(&shards, &name, Action::Redeliver(())).await;
         let left = letters(&shards, &name).await?;
         let left: BTreeSet<_> = left
             .iter()
@@ -191,7 +201,7 @@ async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
         return Ok(());
     }
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
-    for (_, Stored { value: letter, .. }) in found {
+    for (_, StoredRecord { value: letter, .. }) in found {
         let event = letter.to_event().map_err(Failure::Failed)?;
         objects.push(json!({ "event": event.to_json(), "set_aside_ms": letter.time_ms, "response": letter.response }));
         rows.push(vec![
@@ -200,7 +210,7 @@ async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
             event.message.to_string(),
             plain(&event.recipient),
             from_now(letter.time_ms, now_ms()),
-            cut(&plain(&letter.response), RESPONSE_LETTERS),
+            truncate_text(&plain(&letter.response), RESPONSE_CHARS_MAX),
         ]);
     }
     match settings.output {

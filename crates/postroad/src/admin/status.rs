@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::first_start;
 use crate::settings::{self, Output};
 
-type Asked = (String, Result<NodeStatus, CallError>);
+type NodeStatusResult = (String, Result<NodeStatus, CallError>);
 
 /// A node of a new cluster hears of its leaders before it has their addresses, which the control group sends twice a second.
 const ADDRESSES_WAIT: Duration = Duration::from_secs(2);
@@ -32,8 +32,8 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
             print_stopped_up(&settings.connection, failure);
         }
     })?;
-    let asked = ask(&client).await;
-    let nodes = config_nodes(&client, &asked).await;
+    let responses = query_nodes(&client).await;
+    let nodes = config_nodes(&client, &responses).await;
     let rejected: Vec<(&ConfigNode, &RejectedDocument)> = nodes
         .iter()
         .flat_map(|node| node.rejected.iter().map(move |one| (node, one)))
@@ -44,12 +44,12 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
                 json!({ "role": node.role, "name": node.name, "key": one.key, "text": one.text })
             });
             print_json(&json!({
-                "nodes": asked.iter().map(node_json).collect::<Value>(),
+                "nodes": responses.iter().map(node_json).collect::<Value>(),
                 "rejected": rejected.collect::<Value>(),
             }));
         }
         Output::Table => {
-            print(&asked, !rejected.is_empty(), settings.verbose);
+            print(&responses, !rejected.is_empty(), settings.verbose);
             if !rejected.is_empty() {
                 println!("\nconfiguration rejected:");
             }
@@ -58,7 +58,7 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
             }
         }
     }
-    judge(&asked)
+    check_availability(&responses)
 }
 
 /// The nodes of a stopped `up` appear in JSON like other nodes that do not answer.
@@ -73,8 +73,8 @@ fn print_stopped_up(connection: &settings::Connection, failure: &Failure) {
 
 /// What the nodes of all roles report about their configuration. Only the control group's leader
 /// knows it.
-async fn config_nodes(client: &QueueClient, asked: &[Asked]) -> Vec<ConfigNode> {
-    if !has_control_leader(asked) {
+async fn config_nodes(client: &QueueClient, responses: &[NodeStatusResult]) -> Vec<ConfigNode> {
+    if !has_control_leader(responses) {
         return Vec::new();
     }
     match tokio::time::timeout(CONFIG_WAIT, client.config().writers_and_nodes()).await {
@@ -88,8 +88,10 @@ async fn config_nodes(client: &QueueClient, asked: &[Asked]) -> Vec<ConfigNode> 
     }
 }
 
-fn has_control_leader(asked: &[Asked]) -> bool {
-    let answers = asked.iter().filter_map(|(_, status)| status.as_ref().ok());
+fn has_control_leader(responses: &[NodeStatusResult]) -> bool {
+    let answers = responses
+        .iter()
+        .filter_map(|(_, status)| status.as_ref().ok());
     let mut groups = answers.flat_map(|status| &status.groups);
     groups.any(|one| one.group == queue::control::CONTROL_GROUP && one.role == "Leader")
 }
@@ -123,19 +125,27 @@ pub async fn health(client: &QueueClient, wait: Duration) -> Result<Health, Fail
     });
     let config = client.config();
     let config = tokio::time::timeout(wait, config.writers_and_nodes());
-    let (asked, config) = futures::future::join(futures::future::join_all(statuses), config).await;
+    let (responses, config) =
+        futures::future::join(futures::future::join_all(statuses), config).await;
     let nodes = config.ok().and_then(Result::ok).map(|view| view.nodes);
-    assess(&asked, &nodes.unwrap_or_default())
+    assess(&responses, &nodes.unwrap_or_default())
 }
 
-fn assess(asked: &[Asked], config: &[ConfigNode]) -> Result<Health, Failure> {
-    if let Some((_, Err(error))) = asked.first()
-        && asked.iter().all(|(_, status)| status.is_err())
+fn assess(responses: &[NodeStatusResult], config: &[ConfigNode]) -> Result<Health, Failure> {
+    if let Some((_, Err(error))) = responses.first()
+        && responses.iter().all(|(_, status)| status.is_err())
     {
         return Err(error.clone().into());
     }
-    let mut problems = Vec::from_iter(judge(asked).err().map(|failure| failure.to_string()));
-    for status in asked.iter().filter_map(|(_, status)| status.as_ref().ok()) {
+    let mut problems = Vec::from_iter(
+        check_availability(responses)
+            .err()
+            .map(|failure| failure.to_string()),
+    );
+    for status in responses
+        .iter()
+        .filter_map(|(_, status)| status.as_ref().ok())
+    {
         if status.disk.as_ref().is_some_and(|disk| disk.full) {
             problems.push(format!(
                 "the disk of queue node {} is full; give it more space, or drop mail",
@@ -149,15 +159,15 @@ fn assess(asked: &[Asked], config: &[ConfigNode]) -> Result<Health, Failure> {
             problems.push(format!("{text}; correct the resource"));
         }
     }
-    let nodes = asked.iter().map(|one| row(one, false)).collect();
+    let nodes = responses.iter().map(|one| row(one, false)).collect();
     Ok(Health { nodes, problems })
 }
 
-async fn ask(client: &QueueClient) -> Vec<Asked> {
-    let asked = client.admin().statuses().await;
-    let unasked = unasked_leaders(&asked);
+async fn query_nodes(client: &QueueClient) -> Vec<NodeStatusResult> {
+    let responses = client.admin().statuses().await;
+    let unasked = unqueried_leaders(&responses);
     if unasked.is_empty() {
-        return asked;
+        return responses;
     }
     let mut topology = client.topology();
     let listed = topology.wait_for(|view| unasked.iter().all(|n| view.nodes().contains_key(n)));
@@ -166,8 +176,8 @@ async fn ask(client: &QueueClient) -> Vec<Asked> {
 }
 
 /// The leaders that the answers name and that gave no answer themselves, if every node that was asked answered.
-fn unasked_leaders(asked: &[Asked]) -> Vec<u64> {
-    let answers = asked.iter().map(|(_, status)| status.as_ref().ok());
+fn unqueried_leaders(responses: &[NodeStatusResult]) -> Vec<u64> {
+    let answers = responses.iter().map(|(_, status)| status.as_ref().ok());
     let answers: Vec<&NodeStatus> = answers.collect::<Option<_>>().unwrap_or_default();
     let groups = answers.iter().flat_map(|status| &status.groups);
     groups
@@ -176,8 +186,8 @@ fn unasked_leaders(asked: &[Asked]) -> Vec<u64> {
         .collect()
 }
 
-fn print(asked: &[Asked], is_rejected: bool, verbose: bool) {
-    let rows: Vec<Vec<String>> = asked.iter().map(|one| row(one, is_rejected)).collect();
+fn print(responses: &[NodeStatusResult], is_rejected: bool, verbose: bool) {
+    let rows: Vec<Vec<String>> = responses.iter().map(|one| row(one, is_rejected)).collect();
     print!(
         "{}",
         table(
@@ -190,7 +200,7 @@ fn print(asked: &[Asked], is_rejected: bool, verbose: bool) {
     if !verbose {
         return;
     }
-    for (address, status) in asked {
+    for (address, status) in responses {
         let Ok(status) = status else { continue };
         println!("\nnode {} at {address}", status.node);
         let rows: Vec<Vec<String>> = status
@@ -238,7 +248,7 @@ fn group_name(group: u32) -> String {
     }
 }
 
-fn row((address, status): &Asked, is_rejected: bool) -> Vec<String> {
+fn row((address, status): &NodeStatusResult, is_rejected: bool) -> Vec<String> {
     let status = match status {
         Ok(status) => status,
         Err(error) => {
@@ -254,7 +264,7 @@ fn row((address, status): &Asked, is_rejected: bool) -> Vec<String> {
         ("", false) if is_rejected => "running; configuration rejected (see below)".into(),
         ("", false) => "ok".into(),
         ("", true) => "disk full".into(),
-        (why, _) => format!("stopped: {}", plain(why)),
+        (reason, _) => format!("stopped: {}", plain(reason)),
     };
     vec![
         status.node.to_string(),
@@ -272,7 +282,7 @@ fn row((address, status): &Asked, is_rejected: bool) -> Vec<String> {
     ]
 }
 
-fn node_json((address, status): &Asked) -> Value {
+fn node_json((address, status): &NodeStatusResult) -> Value {
     let status = match status {
         Ok(status) => status,
         Err(error) => return json!({ "address": address, "error": error.to_string() }),
@@ -305,15 +315,18 @@ fn node_json((address, status): &Asked) -> Value {
     })
 }
 
-fn judge(asked: &[Asked]) -> Result<(), Failure> {
-    let answered: Vec<&NodeStatus> = asked.iter().filter_map(|(_, s)| s.as_ref().ok()).collect();
+fn check_availability(responses: &[NodeStatusResult]) -> Result<(), Failure> {
+    let answered: Vec<&NodeStatus> = responses
+        .iter()
+        .filter_map(|(_, s)| s.as_ref().ok())
+        .collect();
     if answered.is_empty() {
-        let why = asked
+        let reason = responses
             .iter()
             .find_map(|(address, status)| Some(format!("{address}: {}", status.as_ref().err()?)));
         return Err(Failure::Unreachable(format!(
             "no queue node answers; {}",
-            why.unwrap_or_else(|| "none is known".into())
+            reason.unwrap_or_else(|| "none is known".into())
         )));
     }
     let mut led: BTreeMap<u32, bool> = BTreeMap::new();
@@ -331,7 +344,7 @@ fn judge(asked: &[Asked]) -> Result<(), Failure> {
             without.join(", ")
         )));
     }
-    let silent = asked.len() - answered.len();
+    let silent = responses.len() - answered.len();
     let stopped = answered
         .iter()
         .filter(|s| s.disk.as_ref().is_some_and(|d| !d.stopped.is_empty()))
@@ -340,7 +353,7 @@ fn judge(asked: &[Asked]) -> Result<(), Failure> {
         0 => Ok(()),
         some => Err(Failure::Failed(format!(
             "{some} of {} queue nodes do not take part; the queue works without them, but bears fewer failures",
-            asked.len()
+            responses.len()
         ))),
     }
 }
@@ -351,7 +364,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(node: u64, leaders: &[u64]) -> Asked {
+    fn answer(node: u64, leaders: &[u64]) -> NodeStatusResult {
         let group = |leader: &u64| GroupStatus {
             leader_node: *leader,
             ..GroupStatus::default()
@@ -365,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_an_error_and_a_silent_node_is_a_problem() {
+    fn rejection_is_an_error_and_unresponsive_node_is_a_problem() {
         let failing = |error| ("node-1:7100".to_owned(), Err(error));
         let refused = failing(CallError::Declined { text: "no".into() });
         assert_eq!(assess(&[refused], &[]).err(), Some(Failure::failed("no")));
@@ -379,14 +392,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_waited_for_when_it_was_not_asked_but_not_when_it_is_down() {
-        assert_eq!(unasked_leaders(&[answer(3, &[1, 0, 3])]), [1]);
-        assert!(unasked_leaders(&[answer(3, &[1]), answer(1, &[1])]).is_empty());
+    fn waits_for_unqueried_leader_but_not_for_one_that_is_down() {
+        assert_eq!(unqueried_leaders(&[answer(3, &[1, 0, 3])]), [1]);
+        assert!(unqueried_leaders(&[answer(3, &[1]), answer(1, &[1])]).is_empty());
         let silent = CallError::GaveUp {
             seconds: 5,
             last: "connection refused".into(),
         };
         let down = ("node-1:7100".to_owned(), Err(silent));
-        assert!(unasked_leaders(&[answer(3, &[1]), down]).is_empty());
+        assert!(unqueried_leaders(&[answer(3, &[1]), down]).is_empty());
     }
 }

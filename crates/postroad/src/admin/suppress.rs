@@ -3,13 +3,13 @@
 use proto::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
 use suppression::{
-    Cause, DAY_MS, Entry, TEXT_OCTETS_MAX, Table, clean_text, file, format_time, normalize_address,
+    Cause, DAY_MS, Entry, TEXT_BYTES_MAX, Table, clean_text, file, format_time, normalize_address,
     normalize_tenant,
 };
 
 use super::progress::Progress;
-use super::suppress_check::{Cluster, names, warn_of_patterns};
-use super::table::{cut, plain, table};
+use super::suppress_check::{ClusterConfigStatus, names, warn_of_patterns};
+use super::table::{plain, table, truncate_text};
 use super::{connect, now_ms, print_json, suppress_file};
 use crate::failure::Failure;
 use crate::settings::Output;
@@ -18,7 +18,7 @@ use crate::settings::suppress::{
 };
 
 /// Letters of a note in a table; JSON and CSV have all of it.
-const NOTE_LETTERS: usize = 60;
+const NOTE_CHARS_MAX: usize = 60;
 
 /// Entries between two updates of the progress line: enough for large writes to each shard.
 const STEP_ENTRIES: usize = 20_000;
@@ -68,7 +68,9 @@ async fn list(flags: List) -> Result<(), Failure> {
         _ => lists.list(tenant, wanted, limit + 1).await?,
     };
     if entries.is_empty() {
-        Cluster::ask(&client).await.warn_of_unknown(tenant);
+        ClusterConfigStatus::fetch(&client)
+            .await
+            .warn_of_unknown(tenant);
     }
     let more = entries.len() > limit;
     entries.truncate(limit);
@@ -88,9 +90,9 @@ async fn list(flags: List) -> Result<(), Failure> {
 
 async fn add(flags: Add) -> Result<(), Failure> {
     let note = flags.note.as_deref().unwrap_or_default();
-    if note.len() > TEXT_OCTETS_MAX {
+    if note.len() > TEXT_BYTES_MAX {
         return Err(Failure::Usage(format!(
-            "--note has {} octets; shorten it to {TEXT_OCTETS_MAX}",
+            "--note has {} octets; shorten it to {TEXT_BYTES_MAX}",
             note.len()
         )));
     }
@@ -122,7 +124,7 @@ async fn add(flags: Add) -> Result<(), Failure> {
 /// Adds or replaces entries, unless a delivery node would ignore one of them.
 pub async fn put_all(client: &QueueClient, entries: &[Entry]) -> Result<(), Failure> {
     let lists = Table::open(client).await?;
-    Cluster::ask(client).await.verify(entries)?;
+    ClusterConfigStatus::fetch(client).await.verify(entries)?;
     for entry in entries {
         lists.put(entry).await?;
     }
@@ -141,7 +143,7 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
         }
     }
     if removed.is_empty() {
-        Cluster::ask(&client)
+        ClusterConfigStatus::fetch(&client)
             .await
             .warn_of_unknown([tenant.as_str()]);
     }
@@ -227,7 +229,7 @@ async fn merge_with_progress(
         }
     }
     let lists = Table::open(client).await?;
-    Cluster::ask(client).await.verify(entries)?;
+    ClusterConfigStatus::fetch(client).await.verify(entries)?;
     let mut written = 0;
     for step in entries.chunks(STEP_ENTRIES) {
         let merged = lists.merge(step).await;
@@ -246,7 +248,9 @@ async fn export(flags: Export) -> Result<(), Failure> {
     let (client, lists) = open(&flags.target).await?;
     let entries = lists.list(tenant, |_| true, usize::MAX).await?;
     if entries.is_empty() {
-        Cluster::ask(&client).await.warn_of_unknown(tenant);
+        ClusterConfigStatus::fetch(&client)
+            .await
+            .warn_of_unknown(tenant);
     }
     print!("{}", file::export(&entries).map_err(Failure::failed)?);
     Ok(())
@@ -329,7 +333,7 @@ fn to_table(entries: &[Entry]) -> String {
             entry.created_ms.map_or("-".to_owned(), format_time),
             entry.expires_ms.map_or("never".to_owned(), format_time),
             plain(&entry.actor),
-            cut(&plain(&entry.note), NOTE_LETTERS),
+            truncate_text(&plain(&entry.note), NOTE_CHARS_MAX),
         ]
     };
     let heading = [

@@ -12,17 +12,17 @@ use super::table::plain;
 use crate::failure::Failure;
 
 /// How long the control group's leader may take. The list itself works without it.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two questions while a node has connected but not yet reported.
 const POLL: Duration = Duration::from_millis(50);
 /// Names that one message lists.
 const NAMES_SHOWN_MAX: usize = 10;
 
 /// What the nodes have reported. `None`: the leader did not answer, or the caller is a tenant.
-pub struct Cluster(Option<ConfigView>);
+pub struct ClusterConfigStatus(Option<ConfigView>);
 
-impl Cluster {
-    pub async fn ask(client: &QueueClient) -> Cluster {
+impl ClusterConfigStatus {
+    pub async fn fetch(client: &QueueClient) -> ClusterConfigStatus {
         let mut last = None;
         let ask = async {
             while let Ok(view) = client.config().writers_and_nodes().await {
@@ -35,8 +35,8 @@ impl Cluster {
                 tokio::time::sleep(POLL).await;
             }
         };
-        let _ = tokio::time::timeout(ANSWER_WAIT, ask).await;
-        Cluster(last)
+        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, ask).await;
+        ClusterConfigStatus(last)
     }
 
     /// Warns if one of the tenants has no RelayDomain.
@@ -135,7 +135,7 @@ mod tests {
                 address: address.into(),
                 ..Entry::default()
             };
-            Cluster(Some(view)).verify(&[entry])
+            ClusterConfigStatus(Some(view)).verify(&[entry])
         };
         let nodes = [
             node("edge", "e1", 0),

@@ -12,7 +12,7 @@ use crate::input::{self, ReadError};
 use crate::settings::suppress::{DateOrderFlag, Import};
 
 /// Octets of a file, which is checked in memory before anything is written: a million rows with long notes.
-const FILE_OCTETS_MAX: u64 = 512 << 20;
+const FILE_BYTES_MAX: u64 = 512 << 20;
 /// Invalid rows that a failed import names: a screenful. Rows that are skipped are all named.
 const INVALID_SHOWN_MAX: usize = 20;
 
@@ -20,7 +20,7 @@ const INVALID_SHOWN_MAX: usize = 20;
 pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::Import, Failure> {
     let name = flags.file.display();
     let fail = |text: String| Failure::Failed(format!("{name}: {}", plain(&text)));
-    let octets = read_octets(&flags.file).map_err(|error| match error {
+    let bytes = read_bytes(&flags.file).map_err(|error| match error {
         ReadError::Io(error) => fail(format!("the file cannot be read: {error}")),
         ReadError::TooLarge(limit) => {
             fail(format!("the file is larger than {}; split it", size(limit)))
@@ -36,7 +36,7 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
         }),
         encoding: flags.encoding.as_deref(),
     };
-    let found = file::import(&octets, options).map_err(fail)?;
+    let found = file::import(&bytes, options).map_err(fail)?;
     let shown = if flags.skip_invalid {
         usize::MAX
     } else {
@@ -47,7 +47,7 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
         .iter()
         .chain(found.invalid.iter().take(shown))
     {
-        eprintln!("postroad: {name}: {}", keys::hide(&plain(text)));
+        eprintln!("postroad: {name}: {}", keys::redact_keys(&plain(text)));
     }
     if !found.invalid.is_empty() && !flags.skip_invalid {
         return Err(fail(format!(
@@ -58,11 +58,11 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
     Ok(found)
 }
 
-fn read_octets(path: &Path) -> Result<Vec<u8>, ReadError> {
+fn read_bytes(path: &Path) -> Result<Vec<u8>, ReadError> {
     let file = if path == Path::new("-") {
         input::stdin()?
     } else {
         File::open(path)?
     };
-    input::read(&file, FILE_OCTETS_MAX)
+    input::read(&file, FILE_BYTES_MAX)
 }

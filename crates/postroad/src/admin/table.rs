@@ -43,16 +43,16 @@ pub fn from_now(at_ms: u64, now_ms: u64) -> String {
 }
 
 /// A number of octets in the unit that suits it.
-pub fn size(octets: u64) -> String {
+pub fn size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = octets as f64;
+    let mut value = bytes as f64;
     let mut unit = 0;
     while value >= 1024.0 && unit + 1 < units.len() {
         value /= 1024.0;
         unit += 1;
     }
     match unit {
-        0 => format!("{octets} B"),
+        0 => format!("{bytes} B"),
         _ => format!("{value:.1} {}", units[unit]),
     }
 }
@@ -69,17 +69,17 @@ pub fn plain(text: &str) -> String {
 }
 
 /// At most so many letters of a text, whole words where they are not long; `…` says that there was more.
-pub fn cut(text: &str, letters: usize) -> String {
-    if text.chars().count() <= letters {
+pub fn truncate_text(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
         return text.to_owned();
     }
-    let kept: String = text.chars().take(letters.saturating_sub(1)).collect();
+    let kept: String = text.chars().take(max_chars.saturating_sub(1)).collect();
     let words = kept.rfind(' ').filter(|at| *at >= kept.len() / 2);
     format!("{}…", kept[..words.unwrap_or(kept.len())].trim_end())
 }
 
 /// Quotes text for a POSIX shell where that is needed.
-pub fn shell_word(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "@+=:,./_-".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
         text.to_owned()
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn times_and_sizes_can_be_read() {
+    fn formats_times_and_sizes() {
         assert_eq!(span(8_999), "8s");
         assert_eq!(span(725_000), "12m 5s");
         assert_eq!(span(273_600_000), "3d 4h");
@@ -119,18 +119,18 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_takes_a_word_literally() {
+    fn shell_quoting_preserves_the_text() {
         assert_eq!(
-            ["--to=a@b.example", "", "$(id) it's"].map(shell_word),
+            ["--to=a@b.example", "", "$(id) it's"].map(shell_quote),
             ["--to=a@b.example", "''", r"'$(id) it'\''s'"]
         );
     }
 
     #[test]
     fn a_long_text_is_cut_between_words() {
-        assert_eq!(cut("not tried yet", 13), "not tried yet");
-        assert_eq!(cut("not tried yet", 12), "not tried…");
-        assert_eq!(cut("a verylongword", 8), "a veryl…");
-        assert_eq!(cut("grüße", 4), "grü…");
+        assert_eq!(truncate_text("not tried yet", 13), "not tried yet");
+        assert_eq!(truncate_text("not tried yet", 12), "not tried…");
+        assert_eq!(truncate_text("a verylongword", 8), "a veryl…");
+        assert_eq!(truncate_text("grüße", 4), "grü…");
     }
 }

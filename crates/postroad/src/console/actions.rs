@@ -56,13 +56,13 @@ pub(super) fn cursor(params: &Params) -> Result<Option<ItemRef>, Failure> {
 
 /// Shows how many items an action would touch.
 pub(super) async fn confirm(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let action = match action_of(&params, "action") {
         Ok(action) => action,
         Err(failure) => return page::respond(&console, Page::new("Queue", "/queue"), Err(failure)),
     };
     let verb = words(action).verb;
-    let flags = Flags::of(&params, &FILTERS).positional(params.get("message"));
+    let flags = Flags::from_params(&params, &FILTERS).positional(params.get("message"));
     let all = if flags.is_empty() { " --all" } else { "" };
     let frame = Page::new(format!("{} mail", capitalized(verb)), "/queue")
         .command(flags.command(&format!("queue {verb}{all}")));

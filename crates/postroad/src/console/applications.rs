@@ -27,7 +27,7 @@ pub(super) fn routes() -> Router<Console> {
 }
 
 async fn list(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let accounts_command = match files_flag(&console) {
         Some(flag) => format!("postroad account list{flag}"),
         None => "postroad get submissionaccounts".to_owned(),
@@ -36,7 +36,7 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
         .command(format!("{accounts_command}; postroad sink list"));
     if own_tenant(&console.client).is_some() {
         let resources = Resources::read(&console).await;
-        let content = resources.map(|resources| of_tenant(&resources, &params));
+        let content = resources.map(|resources| tenant_view(&resources, &params));
         let page = Page::new("Applications", "/applications");
         return respond(&console, page, content);
     }
@@ -58,7 +58,7 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
 }
 
 /// A webhook's state is left out: with `allTenants`, it concerns the mail of other tenants.
-fn of_tenant(resources: &Resources, params: &Params) -> Markup {
+fn tenant_view(resources: &Resources, params: &Params) -> Markup {
     let (shown, pager) = paged(&resources.webhooks, params, "webhooks", "/applications");
     let rows = html! { @for key in shown { tr { td { (key.name) } } } };
     html! {
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn an_account_is_shown_without_its_password_hash() {
-        let verifier = sasl::Verifier::of_password("p", [1; sasl::SALT_OCTETS]).to_string();
+        let verifier = sasl::Verifier::from_password("p", [1; sasl::SALT_BYTES]).to_string();
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
              spec: {{domain: shop.example, outbound: {{}}}}\n---\n\
@@ -163,7 +163,7 @@ mod tests {
              spec: {{senders: [ann@shop.example], state: Suspended, verifiers: [{verifier}]}}\n"
         );
         let compiled = resource::compile_dir(vec![("a.yaml".into(), text)]).unwrap();
-        let page = accounts(&Resources::of_files(&compiled), &Params::default()).into_string();
+        let page = accounts(&Resources::from_files(&compiled), &Params::default()).into_string();
         for shown in ["<code>web@default</code>", "ann@shop.example", "Suspended"] {
             assert!(page.contains(shown), "{page}");
         }

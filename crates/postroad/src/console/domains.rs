@@ -16,10 +16,10 @@ use resource::document::DomainBody;
 use web::{Page, Params, Tone};
 
 use super::Console;
-use super::page::{problem, prose, respond, shell_word};
+use super::page::{problem, prose, respond, shell_quote};
 use super::reports::paging::paged;
 use crate::admin::suppress::own_tenant;
-use crate::doctor::subject::{declared, describe};
+use crate::doctor::subject::{describe, load_from_directory};
 use crate::failure::Failure;
 use resources::{Resources, blocking, directory};
 
@@ -31,7 +31,7 @@ pub(super) fn routes() -> Router<Console> {
 
 /// ` -f DIR` if the console reads a directory.
 pub(super) fn files_flag(console: &Console) -> Option<String> {
-    directory(console).map(|dir| format!(" -f {}", shell_word(&dir.to_string_lossy())))
+    directory(console).map(|dir| format!(" -f {}", shell_quote(&dir.to_string_lossy())))
 }
 
 async fn list(State(console): State<Console>, uri: Uri) -> Response {
@@ -40,7 +40,7 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
         None => "postroad get relaydomains".to_owned(),
     };
     let content = match Resources::read(&console).await {
-        Ok(resources) => Ok(domain_table(&resources, &Params::of_uri(&uri))),
+        Ok(resources) => Ok(domain_table(&resources, &Params::from_uri(&uri))),
         Err(failure @ Failure::Unreachable(_)) => Err(failure),
         Err(failure) => Ok(problem(&failure)),
     };
@@ -119,13 +119,13 @@ fn signing(body: &DomainBody, selectors: &[String]) -> Markup {
 }
 
 async fn check(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let name = params.get("name").unwrap_or_default();
     let page = Page::new("DNS check", "/domains");
     match examine(&console, name).await {
         Ok((domain, findings)) => {
             let flag = files_flag(&console).unwrap_or_default();
-            let page = page.command(format!("postroad doctor {}{flag}", shell_word(&domain)));
+            let page = page.command(format!("postroad doctor {}{flag}", shell_quote(&domain)));
             let content = html! { (check_form(&domain)) (verdicts(&findings)) };
             respond(&console, page, Ok(content))
         }
@@ -159,7 +159,7 @@ async fn examine(console: &Console, name: &str) -> Result<(String, Vec<Finding>)
     let work = move || {
         if let Some(dir) = dir {
             // This adds the public keys, which only a directory has.
-            declared(&dir, &mut subject)?;
+            load_from_directory(&dir, &mut subject)?;
         }
         let doctor = Doctor {
             resolver: resolver.unwrap_or_else(Resolver::system),
@@ -174,7 +174,7 @@ async fn examine(console: &Console, name: &str) -> Result<(String, Vec<Finding>)
 }
 
 fn selectors(resources: &Resources, domain: &str) -> Vec<Selector> {
-    let Some(sender) = resources.catalog.sender_of(domain) else {
+    let Some(sender) = resources.catalog.outbound_declaration(domain) else {
         return Vec::new();
     };
     let selector = |name: String| Selector {

@@ -8,7 +8,7 @@ use clap::error::ContextKind;
 use clap::{Args, Command};
 use web::Params;
 
-use super::page::shell_word;
+use super::page::shell_quote;
 use crate::failure::Failure;
 
 /// An error may repeat this many bytes of a value. More would let a link put words on the page.
@@ -20,7 +20,7 @@ pub(super) struct Flags(Vec<String>);
 
 impl Flags {
     /// One flag for each of these fields that has a value.
-    pub(super) fn of(params: &Params, names: &[&str]) -> Flags {
+    pub(super) fn from_params(params: &Params, names: &[&str]) -> Flags {
         let add = |flags: Flags, name: &&str| flags.with(name, params.get(name));
         names.iter().fold(Flags::default(), add)
     }
@@ -46,7 +46,7 @@ impl Flags {
 
     /// The line to type into a shell.
     pub(super) fn command(&self, name: &str) -> String {
-        let words = self.0.iter().map(|word| format!(" {}", shell_word(word)));
+        let words = self.0.iter().map(|word| format!(" {}", shell_quote(word)));
         format!("postroad {name}{}", words.collect::<String>())
     }
 
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn fields_are_parsed_like_flags_and_never_as_other_flags() {
         let params = Params::parse(b"destination=Example.COM&tenant=&other=1");
-        let flags = Flags::of(&params, &["destination", "tenant"]);
+        let flags = Flags::from_params(&params, &["destination", "tenant"]);
         assert_eq!(
             flags.command("queue list"),
             "postroad queue list --destination=Example.COM"

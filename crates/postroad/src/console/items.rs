@@ -9,8 +9,8 @@ use proto::{CallError, QueueClient, ulid_bytes};
 
 use super::page::status_badge;
 use crate::admin::item;
-use crate::admin::table::cut;
-use crate::settings::Named;
+use crate::admin::table::truncate_text;
+use crate::settings::MessageSelector;
 
 /// The most that a queue node returns at once.
 const CALL_ITEMS_MAX: usize = 1_000;
@@ -31,7 +31,7 @@ pub(super) fn name(id: &ItemRef) -> String {
 
 /// The inverse of [`name`].
 pub(super) fn parse(text: &str) -> Option<ItemRef> {
-    let named: Named = text.parse().ok()?;
+    let named: MessageSelector = text.parse().ok()?;
     Some(ItemRef {
         message: ulid_bytes(named.message),
         number: named.item?,
@@ -63,7 +63,7 @@ pub(super) async fn find(
         page.items.extend(round.items);
         page.next = round.next;
         if page.next.is_none() || page.items.len() == limit || started.elapsed() >= budget {
-            item::share_limits(&mut page.items);
+            item::propagate_limits(&mut page.items);
             return Ok(page);
         }
     }
@@ -110,7 +110,7 @@ pub(super) fn table(label: &str, items: &[ItemSummary], now: u64) -> Markup {
                 td { (web::time(one.arrived_ms, now)) }
                 td { (next_attempt(one, now)) }
                 td.num { (item::tries(one)) }
-                td.wide { (cut(&item::reason(one), REASON_MAX)) }
+                td.wide { (truncate_text(&item::reason(one), REASON_MAX)) }
             }
         }
     };
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_survives_its_name() {
+    fn item_id_round_trips_through_its_name() {
         assert_eq!(parse(&name(&id(3))), Some(id(3)));
         assert_eq!(parse("01ARZ3NDEKTSV4RRFFQ69G5FAV"), None);
     }

@@ -13,12 +13,12 @@ use web::{Page, Params, Tone};
 
 use super::page::{self, capitalized, status_badge};
 use super::{Console, actions, items, source};
-use crate::admin::history::text::{detail, or};
+use crate::admin::history::text::{detail, or_fallback};
 use crate::admin::history::timeline::{Timeline, connection};
 use crate::admin::item;
 use crate::admin::table::size;
 use crate::failure::Failure;
-use crate::settings::Named;
+use crate::settings::MessageSelector;
 
 /// Recipients whose steps are shown. A search by address finds the others.
 const RECIPIENTS_MAX: usize = 100;
@@ -57,7 +57,7 @@ async fn fetch(console: &Console, message: Ulid) -> Result<Trace, Failure> {
 
 /// The steps of a message, for a page that has its own `h2` above them.
 pub async fn timeline(console: &Console, id: &str) -> Markup {
-    let Ok(named) = id.parse::<Named>() else {
+    let Ok(named) = id.parse::<MessageSelector>() else {
         return unknown();
     };
     match fetch(console, named.message).await {
@@ -72,12 +72,12 @@ pub(super) async fn show(
     uri: Uri,
 ) -> Response {
     let frame = Page::new("Message", "/messages");
-    let Ok(Named { message, .. }) = id.parse::<Named>() else {
+    let Ok(MessageSelector { message, .. }) = id.parse::<MessageSelector>() else {
         return page::respond(&console, frame.status(StatusCode::NOT_FOUND), Ok(unknown()));
     };
     let id = message.to_string();
     let mut frame = frame.command(format!("postroad queue show {id}"));
-    let outcome = actions::outcome(&Params::of_uri(&uri));
+    let outcome = actions::outcome(&Params::from_uri(&uri));
     let trace = match fetch(&console, message).await {
         Ok(trace) => trace,
         Err(failure) => return page::respond_below(&console, frame, outcome, Err(failure)),
@@ -131,13 +131,13 @@ fn facts(id: &str, trace: &Trace, now: u64) -> Markup {
         dl.facts {
             dt { "Queue id" } dd { (web::copyable(id)) }
             @if let Some((sender, tenant, class, accepted_ms)) = of_event.or(of_item) {
-                dt { "From" } dd { (or(sender, "<>")) }
+                dt { "From" } dd { (or_fallback(sender, "<>")) }
                 dt { "Tenant" } dd { (tenant) }
                 dt { "Class" } dd { (class) }
                 dt { "Accepted" } dd { (web::time(accepted_ms, now)) }
             }
             @if let Some(event) = event {
-                dt { "Message-ID" } dd { (or(&event.message_id, "None")) }
+                dt { "Message-ID" } dd { (or_fallback(&event.message_id, "None")) }
             }
             @if let Some(bytes) = bytes { dt { "Size" } dd { (size(bytes)) } }
             @if let Some(origin) = &trace.shown.origin {

@@ -17,15 +17,15 @@ use super::items::REASON_MAX;
 use super::page::{self, capitalized, field, status_badge};
 use super::{Console, refresh};
 use crate::admin::history::{self, text};
-use crate::admin::table::cut;
+use crate::admin::table::truncate_text;
 use crate::failure::Failure;
-use crate::settings::Named;
+use crate::settings::MessageSelector;
 use crate::settings::history::{Log, Search};
 
 const FIELDS: [&str; 7] = ["q", "result", "domain", "tenant", "class", "since", "until"];
 const PAGE_EVENTS: usize = 50;
 /// Events asked for beyond the cursor. More than a page, because gaps count towards the limit.
-const ASKED_EVENTS: usize = 2 * PAGE_EVENTS;
+const REQUESTED_EVENTS: usize = 2 * PAGE_EVENTS;
 const REFRESH_SECONDS: u32 = 3;
 
 /// Where a page begins: at `time_ms`, without the newest `shown` events of that millisecond.
@@ -39,7 +39,7 @@ impl Cursor {
     fn parse(text: &str) -> Result<Cursor, Failure> {
         let (time_ms, shown) = text.split_once('.').unwrap_or_default();
         match (time_ms.parse::<u64>(), shown.parse::<usize>()) {
-            (Ok(time_ms), Ok(shown)) if shown <= HISTORY_EVENTS_MAX - ASKED_EVENTS => {
+            (Ok(time_ms), Ok(shown)) if shown <= HISTORY_EVENTS_MAX - REQUESTED_EVENTS => {
                 Ok(Cursor { time_ms, shown })
             }
             _ => Err(Failure::usage(
@@ -56,12 +56,12 @@ struct EventPage {
 }
 
 pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
-    let query = params.get("q").map(events::bare);
-    if let Some(Ok(named)) = query.map(str::parse::<Named>) {
+    let params = Params::from_uri(&uri);
+    let query = params.get("q").map(events::trim_angle_brackets);
+    if let Some(Ok(named)) = query.map(str::parse::<MessageSelector>) {
         return Redirect::to(&format!("/messages/{}", named.message)).into_response();
     }
-    let flags = Flags::of(&params, &["result", "tenant", "class", "since", "until"]);
+    let flags = Flags::from_params(&params, &["result", "tenant", "class", "since", "until"]);
     let domain = params
         .get("domain")
         .map(|it| format!("@{}", it.trim_start_matches('@')));
@@ -113,8 +113,8 @@ fn address_pattern(query: &str) -> Option<String> {
 }
 
 /// One filter for each thing that the search text may be. Addresses and Message-IDs look alike.
-fn readings(base: Filter, query: Option<&str>) -> Vec<Filter> {
-    let Some(query) = query.map(events::bare) else {
+fn query_filters(base: Filter, query: Option<&str>) -> Vec<Filter> {
+    let Some(query) = query.map(events::trim_angle_brackets) else {
         return vec![base];
     };
     if query.is_empty() {
@@ -158,10 +158,13 @@ async fn search(console: &Console, params: &Params, flags: &Flags) -> Result<Eve
         base.until_ms = cursor.time_ms.saturating_add(1);
     }
     let shown = cursor.map_or(0, |cursor| cursor.shown);
-    let (filters, client) = (readings(base, params.get("q")), console.client.history());
+    let (filters, client) = (
+        query_filters(base, params.get("q")),
+        console.client.history(),
+    );
     let mut calls = Vec::new();
     for filter in &filters {
-        calls.push(client.find(filter, shown + ASKED_EVENTS));
+        calls.push(client.find(filter, shown + REQUESTED_EVENTS));
     }
     let found = page::read(try_join_all(calls)).await?;
     Ok(paginate(found.concat(), shown))
@@ -217,13 +220,13 @@ fn results(found: &EventPage, params: &Params, is_filtered: bool) -> Markup {
             tr {
                 td {
                     a href={ "/messages/" (event.message.to_string()) } {
-                        (text::or(&event.recipient, "(no recipient)"))
+                        (text::or_fallback(&event.recipient, "(no recipient)"))
                     }
-                    small { "from " (text::or(&event.sender, "<>")) }
+                    small { "from " (text::or_fallback(&event.sender, "<>")) }
                 }
                 td { (status_badge(event.kind.as_str())) }
                 td { (web::time(event.time_ms, now)) }
-                td.wide { (cut(&text::detail(event), REASON_MAX)) }
+                td.wide { (truncate_text(&text::detail(event), REASON_MAX)) }
             }
         }
     };
@@ -274,7 +277,7 @@ mod tests {
         let mut seen = Vec::new();
         while let Some(Cursor { time_ms, shown }) = cursor {
             let newest = (0..400).rev().map(event).filter(|it| it.time_ms <= time_ms);
-            let answer: Vec<Event> = newest.take(shown + ASKED_EVENTS).collect();
+            let answer: Vec<Event> = newest.take(shown + REQUESTED_EVENTS).collect();
             // Two readings of the search text may find the same events.
             let page = paginate([answer.clone(), answer].concat(), shown);
             seen.extend(page.events.iter().map(|it| it.id.index));
@@ -297,7 +300,7 @@ mod tests {
                 recipient: domain.map(str::to_owned),
                 ..Filter::default()
             };
-            readings(base, Some(query))
+            query_filters(base, Some(query))
                 .iter()
                 .any(|it| it.matches(&event))
         };

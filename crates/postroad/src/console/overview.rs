@@ -10,7 +10,7 @@ use axum::response::Response;
 use events::{Counts, Dimension, Kind, ReportQuery, Table};
 use futures::future::join5;
 use maud::{Markup, html};
-use proto::client::{Counted, Summary};
+use proto::client::{Summary, SummaryCompleteness};
 use proto::v1::{ItemFilter, ItemSummary};
 use web::{Bar, Page, Series, Tone};
 
@@ -42,7 +42,7 @@ const FIGURES: [(&str, Tone, &[Kind]); 4] = [
 /// same rights, so they can share them.
 #[derive(Default)]
 pub(super) struct Cache {
-    summary: Cached<(Summary, Counted)>,
+    summary: Cached<(Summary, SummaryCompleteness)>,
     oldest: Cached<items::ItemPage>,
     report: Cached<Table>,
 }
@@ -100,7 +100,13 @@ pub(super) async fn show(
         problems.extend(texts.map(|text| web::notice(Tone::Bad, text)));
     }
     let shows_nodes = !health.as_ref().is_err_and(page::is_forbidden);
-    let is_counted = matches!(summary, Ok((_, Counted::Totals | Counted::All)));
+    let is_counted = matches!(
+        summary,
+        Ok((
+            _,
+            SummaryCompleteness::TotalsOnly | SummaryCompleteness::All
+        ))
+    );
     let is_complete = is_counted && oldest.is_ok() && (health.is_ok() || !shows_nodes);
     let (tone, text) = verdict(problems.len(), is_complete, report.as_ref().ok());
     let content = html! {
@@ -198,7 +204,7 @@ fn mail_problems(held: u64, pauses: u64, oldest: &[ItemSummary], now: u64) -> Ve
 }
 
 fn sum(counts: &Counts, kinds: &[Kind]) -> u64 {
-    kinds.iter().map(|kind| counts.of(*kind)).sum()
+    kinds.iter().map(|kind| counts.by_kind(*kind)).sum()
 }
 
 /// A figure, and the link to its events.
@@ -325,7 +331,7 @@ mod tests {
         assert_eq!((bars.len(), bars[1].values[1].0), (24, 0));
         assert_eq!(bars[2].label, "1970-01-01 02:00 UTC");
         let (delivered, link) = &bars[2].values[1];
-        let params = web::Params::of_uri(&link.parse().unwrap());
+        let params = web::Params::from_uri(&link.parse().unwrap());
         assert_eq!(
             (*delivered, params.get("result")),
             (2, Some("delivered,relayed"))

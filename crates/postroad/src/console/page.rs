@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use web::{Page, Params, Tone};
 
 use super::Console;
-pub(super) use crate::admin::table::shell_word;
+pub(super) use crate::admin::table::shell_quote;
 use crate::failure::Failure;
 
 /// How long a page waits for an answer. The client itself would keep trying for 15 s or more.
@@ -41,7 +41,7 @@ pub(super) fn problem(failure: &Failure) -> Markup {
     let text = failure.to_string();
     web::notice(
         tone,
-        html! { p { strong { (title) } } p { (prose(&keys::hide(&text))) } },
+        html! { p { strong { (title) } } p { (prose(&keys::redact_keys(&text))) } },
     )
 }
 

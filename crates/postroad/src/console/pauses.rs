@@ -10,13 +10,13 @@ use web::{Page, Params, Tone};
 use super::Console;
 use super::flags::Flags;
 use super::page::{self, field};
-use crate::admin::history::text::or;
-use crate::admin::pause::{ask, chosen};
+use crate::admin::history::text::or_fallback;
+use crate::admin::pause::{chosen, request_pause};
 use crate::failure::Failure;
 use crate::settings::pacing::Pause;
 
 pub(super) async fn list(console: &Console) -> Result<Vec<ManualPause>, Failure> {
-    let answer = page::read(ask(&console.client, PauseRequest::default())).await?;
+    let answer = page::read(request_pause(&console.client, PauseRequest::default())).await?;
     Ok(answer.pauses)
 }
 
@@ -30,7 +30,7 @@ pub(super) async fn resume(State(console): State<Console>, body: Bytes) -> Respo
 
 async fn submit(console: &Console, params: &Params, resume: bool) -> Response {
     let answer = match request(params, resume) {
-        Ok(request) => page::change(ask(&console.client, request)).await,
+        Ok(request) => page::change(request_pause(&console.client, request)).await,
         Err(failure) => Err(failure),
     };
     match answer {
@@ -51,7 +51,7 @@ async fn submit(console: &Console, params: &Params, resume: bool) -> Response {
 }
 
 fn request(params: &Params, resume: bool) -> Result<PauseRequest, Failure> {
-    let flags = Flags::of(params, &["tenant", "class", "for", "reason"]);
+    let flags = Flags::from_params(params, &["tenant", "class", "for", "reason"]);
     let settings: Pause = flags.positional(params.get("provider")).parse()?;
     let mut pause = chosen(&settings.selector)
         .ok_or_else(|| Failure::usage("Name a provider or domain, a tenant or a class."))?;
@@ -96,9 +96,9 @@ pub(super) fn section(pauses: &[ManualPause], now: u64) -> Markup {
     let rows = html! {
         @for one in pauses {
             tr {
-                td { (or(&one.provider, "Any")) }
-                td { (or(&one.tenant, "Any")) }
-                td { (or(&one.class, "Any")) }
+                td { (or_fallback(&one.provider, "Any")) }
+                td { (or_fallback(&one.tenant, "Any")) }
+                td { (or_fallback(&one.class, "Any")) }
                 td { @if one.until_ms == 0 { "No end" } @else { (web::time(one.until_ms, now)) } }
                 td.wide { (one.reason) small { "by " (one.actor) } }
                 td {
@@ -129,15 +129,15 @@ mod tests {
 
     #[test]
     fn a_pause_needs_a_selection_and_a_valid_duration() {
-        let asked = |body: &str| request(&Params::parse(body.as_bytes()), false);
-        let gmail = asked("provider=GMail&tenant=&for=1m&reason=-blocked").unwrap();
+        let parse_request = |body: &str| request(&Params::parse(body.as_bytes()), false);
+        let gmail = parse_request("provider=GMail&tenant=&for=1m&reason=-blocked").unwrap();
         assert_eq!(gmail.for_ms, 60_000);
         let pause = gmail.pause.unwrap();
         assert_eq!(
             (pause.provider.as_str(), pause.reason.as_str()),
             ("gmail", "-blocked")
         );
-        assert!(asked("provider=&tenant=&for=1m").is_err());
-        assert!(asked("provider=gmail&for=0s").is_err());
+        assert!(parse_request("provider=&tenant=&for=1m").is_err());
+        assert!(parse_request("provider=gmail&for=0s").is_err());
     }
 }

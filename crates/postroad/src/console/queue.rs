@@ -9,7 +9,7 @@ use axum::http::Uri;
 use axum::response::Response;
 use futures::future::{join, join_all, join3, try_join_all};
 use maud::{Markup, html};
-use proto::client::{Counted, Summary};
+use proto::client::{Summary, SummaryCompleteness};
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary};
 use web::{Page, Params, number};
 
@@ -18,11 +18,11 @@ use super::flags::Flags;
 use super::items::{self, ItemPage, REASON_MAX};
 use super::page::{self, capitalized, field};
 use super::{Console, pauses};
-use crate::admin::history::text::or;
+use crate::admin::history::text::or_fallback;
 use crate::admin::item;
 use crate::admin::queue::act::words;
 use crate::admin::queue::item_filter;
-use crate::admin::table::cut;
+use crate::admin::table::truncate_text;
 use crate::admin::why::{self, Cause};
 use crate::failure::Failure;
 use crate::settings::Filter;
@@ -38,8 +38,8 @@ const DESTINATIONS_MAX: usize = 10;
 const SAMPLE_ITEMS: usize = 200;
 
 pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
-    let flags = Flags::of(&params, &FILTERS);
+    let params = Params::from_uri(&uri);
+    let flags = Flags::from_params(&params, &FILTERS);
     let frame = Page::new("Queue", "/queue").command(flags.command("queue list"));
     let list = list(&console, &params, &flags);
     let (list, destinations, paused) =
@@ -69,7 +69,7 @@ pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
             @if !flags.is_empty() { a.button href="/queue#items" { "Clear" } }
         }
         @match &list {
-            Ok(found) => { (listed(found, &params, now)) }
+            Ok(found) => { (item_list(found, &params, now)) }
             Err(failure) => { (page::problem(failure)) }
         }
     };
@@ -89,7 +89,7 @@ async fn list(console: &Console, params: &Params, flags: &Flags) -> Result<ItemP
     .await
 }
 
-fn listed(found: &ItemPage, params: &Params, now: u64) -> Markup {
+fn item_list(found: &ItemPage, params: &Params, now: u64) -> Markup {
     let list_after =
         |after: &str| page::link("/queue", params, &FILTERS, &[("after", after)]) + "#items";
     html! {
@@ -121,7 +121,7 @@ fn listed(found: &ItemPage, params: &Params, now: u64) -> Markup {
 }
 
 /// The numbers of items by state, as links to them.
-pub(super) fn totals(summary: &Summary, counted: Counted) -> Markup {
+pub(super) fn totals(summary: &Summary, counted: SummaryCompleteness) -> Markup {
     html! {
         div.stats {
             (web::stat("Messages in the queue", &number(summary.messages), "/queue#items"))
@@ -129,7 +129,7 @@ pub(super) fn totals(summary: &Summary, counted: Counted) -> Markup {
             (web::stat("Being delivered", &number(summary.leased), "/queue?state=leased#items"))
             (web::stat("Held", &number(summary.held), "/queue?state=held#items"))
         }
-        @if counted == Counted::Part {
+        @if counted == SummaryCompleteness::Part {
             p.muted {
                 "The queue is too large to count here, so these numbers may be too low. "
                 code { "postroad queue summary" } " counts all of it."
@@ -149,7 +149,7 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
     .await;
     let ((mut summary, counted), sample) = (summary?, sample.unwrap_or_default().items);
     let mut title = "Destinations with the most mail";
-    if counted == Counted::Totals {
+    if counted == SummaryCompleteness::TotalsOnly {
         // Pages come in the order of names, so those that were read need not hold the largest.
         title = "Destinations of the oldest mail";
         let mut calls = Vec::new();
@@ -163,7 +163,7 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
         .retain(|one| one.waiting + one.leased + one.held > 0);
     let mut rows = Vec::new();
     for destination in &summary.destinations {
-        rows.push(explained(console, destination, &sample));
+        rows.push(destination_row(console, destination, &sample));
     }
     let rows = join_all(rows).await;
     let headings = [
@@ -195,7 +195,11 @@ fn most_frequent(sample: &[ItemSummary]) -> Vec<&str> {
     names
 }
 
-async fn explained(console: &Console, one: &DestinationSummary, sample: &[ItemSummary]) -> Markup {
+async fn destination_row(
+    console: &Console,
+    one: &DestinationSummary,
+    sample: &[ItemSummary],
+) -> Markup {
     let oldest = sample
         .iter()
         .find(|item| item.destination == one.destination);
@@ -223,7 +227,7 @@ fn row(
     html! {
         tr {
             td {
-                a href=(link("")) { (or(&one.destination, "-")) }
+                a href=(link("")) { (or_fallback(&one.destination, "-")) }
                 @if !provider.is_empty() && provider != one.destination { small { (provider) } }
             }
             td.num { a href=(link("waiting")) { (number(one.waiting)) } }
@@ -232,7 +236,7 @@ fn row(
             td { @if let Some(it) = oldest { (web::time(it.arrived_ms, now)) } @else { "-" } }
             td.wide {
                 @if let Some(text) = &held_by {
-                    (page::prose(&cut(text, REASON_MAX)))
+                    (page::prose(&truncate_text(text, REASON_MAX)))
                 } @else {
                     a href=(link("")) { "See the items" }
                 }

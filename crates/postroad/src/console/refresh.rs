@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_an_automatic_refresh_reuses_an_answer_and_only_until_it_expires() {
+    async fn only_automatic_refresh_uses_unexpired_cache() {
         let answer = |number: u32| ready(Ok::<u32, ()>(number));
         let cached = |expires: Instant| Cached(Mutex::new(Some((1, expires))));
         let fresh = cached(Instant::now() + Duration::from_secs(3_600));

@@ -13,7 +13,7 @@ use suppression::{DAY_MS, format_time};
 use web::{Page, Params, Tone};
 
 use super::Console;
-use super::page::{read, respond, shell_word};
+use super::page::{read, respond, shell_quote};
 use crate::admin::history::{report, time_span};
 use crate::failure::Failure;
 use crate::settings::Moment;
@@ -44,9 +44,9 @@ pub(super) fn routes() -> Router<Console> {
 }
 
 async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let page = Page::new("Reports", "/reports").command(command(&params));
-    match ask(&console, &params).await {
+    match fetch_report(&console, &params).await {
         Ok((query, table)) => {
             let content = html! { (filters(&params)) (figures(&params, &query, &table)) };
             respond(&console, page, Ok(content))
@@ -60,7 +60,7 @@ async fn show(State(console): State<Console>, uri: Uri) -> Response {
 }
 
 async fn download(State(console): State<Console>, uri: Uri) -> Response {
-    let asked = ask(&console, &Params::of_uri(&uri)).await;
+    let asked = fetch_report(&console, &Params::from_uri(&uri)).await;
     let csv =
         asked.and_then(|(query, table)| report::to_csv(&query.by, &table).map_err(Failure::failed));
     let headers = [
@@ -76,7 +76,7 @@ async fn download(State(console): State<Console>, uri: Uri) -> Response {
     }
 }
 
-async fn ask(console: &Console, params: &Params) -> Result<(ReportQuery, Table), Failure> {
+async fn fetch_report(console: &Console, params: &Params) -> Result<(ReportQuery, Table), Failure> {
     let query = query_of(params)?;
     let mut table = read(console.client.history().report(&query)).await?;
     report::sort_by_time(&query.by, &mut table);
@@ -107,7 +107,7 @@ fn command(params: &Params) -> String {
     let mut command = "postroad report".to_owned();
     for name in FIELDS {
         if let Some(value) = params.get(name) {
-            command += &format!(" --{name} {}", shell_word(value));
+            command += &format!(" --{name} {}", shell_quote(value));
         }
     }
     command
@@ -159,7 +159,7 @@ struct Selection {
 
 impl Selection {
     /// Takes the span from the table, because a report widens it to whole hours.
-    fn of(query: &ReportQuery, table: &Table) -> Selection {
+    fn from_report(query: &ReportQuery, table: &Table) -> Selection {
         Selection {
             domain: query.domain.clone().unwrap_or_default(),
             tenant: query.tenant.clone().unwrap_or_default(),
@@ -169,7 +169,7 @@ impl Selection {
         }
     }
 
-    fn of_row(&self, by: Dimension, key: &str) -> Selection {
+    fn for_row(&self, by: Dimension, key: &str) -> Selection {
         let mut row = self.clone();
         match by {
             Dimension::Domain => row.domain = key.to_owned(),
@@ -207,7 +207,7 @@ impl Selection {
 }
 
 fn sum(counts: &Counts, kinds: &[Kind]) -> u64 {
-    kinds.iter().map(|kind| counts.of(*kind)).sum()
+    kinds.iter().map(|kind| counts.by_kind(*kind)).sum()
 }
 
 fn percent(part: u64, whole: u64) -> String {
@@ -224,7 +224,7 @@ fn bounce_rate(counts: &Counts) -> String {
 }
 
 fn figures(params: &Params, query: &ReportQuery, table: &Table) -> Markup {
-    let (all, total) = (Selection::of(query, table), &table.total);
+    let (all, total) = (Selection::from_report(query, table), &table.total);
     let notes = report::notes(query, table);
     html! {
         @for note in notes.lines() { (web::notice(Tone::Warn, html! { (note) })) }
@@ -280,7 +280,7 @@ fn breakdown(params: &Params, by: Dimension, table: &Table, all: &Selection) -> 
 }
 
 fn row(by: Dimension, key: &str, counts: &Counts, all: &Selection) -> Markup {
-    let selection = all.of_row(by, key);
+    let selection = all.for_row(by, key);
     html! {
         tr {
             td { @if key.is_empty() { span.muted { "none" } } @else { (key) } }
@@ -316,7 +316,7 @@ fn reasons(total: &Counts, all: &Selection) -> Markup {
             tr {
                 td { (reason.to_string().replace('_', " ")) }
                 td.num { (web::number(count)) }
-                td.num { (percent(count, total.of(Kind::Bounced))) }
+                td.num { (percent(count, total.by_kind(Kind::Bounced))) }
             }
         }
     };
@@ -351,9 +351,9 @@ mod tests {
             since_ms: DAY_MS + HOUR_MS,
             ..Table::default()
         };
-        let all = Selection::of(&query("class=bulk").unwrap(), &table);
-        let link = all.of_row(Dimension::Day, "1970-01-02").link(BOUNCED);
-        let params = Params::of_uri(&link.parse().unwrap());
+        let all = Selection::from_report(&query("class=bulk").unwrap(), &table);
+        let link = all.for_row(Dimension::Day, "1970-01-02").link(BOUNCED);
+        let params = Params::from_uri(&link.parse().unwrap());
         assert_eq!(
             ["result", "class", "since", "until"].map(|name| params.get(name).unwrap()),
             [

@@ -12,7 +12,7 @@ use web::{Page, Params};
 use super::{Console, page};
 use crate::admin::actor;
 use crate::admin::queue::content::Source;
-use crate::settings::Named;
+use crate::settings::MessageSelector;
 
 pub(super) fn links(id: &str) -> Markup {
     html! {
@@ -30,7 +30,7 @@ pub(super) async fn show(
     uri: Uri,
 ) -> Response {
     let frame = Page::new("Message source", "/messages");
-    let Ok(Named { message, .. }) = id.parse::<Named>() else {
+    let Ok(MessageSelector { message, .. }) = id.parse::<MessageSelector>() else {
         return not_queued(&console, frame);
     };
     let frame = frame.command(format!("postroad queue show {message} --content"));
@@ -39,7 +39,7 @@ pub(super) async fn show(
         Ok(None) => return not_queued(&console, frame),
         Err(failure) => return page::respond(&console, frame, Err(failure)),
     };
-    if Params::of_uri(&uri).get("download").is_none() {
+    if Params::from_uri(&uri).get("download").is_none() {
         let headers = [(header::CONTENT_TYPE, "text/plain; charset=utf-8")];
         return (headers, body(Source::new(reader, true))).into_response();
     }

@@ -12,7 +12,7 @@ use suppression::{Cause, Entry, Table, normalize_address, normalize_tenant};
 use web::{Page, Params, Tone};
 
 use super::Console;
-use super::page::{now_ms, read, respond, shell_word};
+use super::page::{now_ms, read, respond, shell_quote};
 use super::reports::paging::PAGE_ROWS;
 use crate::admin::suppress::own_tenant;
 use crate::failure::Failure;
@@ -43,7 +43,7 @@ struct Search {
 }
 
 impl Search {
-    fn of(params: &Params, own: Option<&str>) -> Result<Search, Failure> {
+    fn from_params(params: &Params, own: Option<&str>) -> Result<Search, Failure> {
         let mut text = params.get("q").unwrap_or_default().to_lowercase();
         if let Some(Ok(domain)) = text.strip_prefix('@').map(resource::parse_domain) {
             text = format!("@{domain}");
@@ -94,16 +94,16 @@ impl Search {
 
     fn command(&self) -> String {
         let mut command = match &self.tenant {
-            Some(tenant) => format!("postroad suppress list --tenant {}", shell_word(tenant)),
+            Some(tenant) => format!("postroad suppress list --tenant {}", shell_quote(tenant)),
             None => "postroad suppress list --all-tenants".to_owned(),
         };
         if let Some(cause) = self.cause {
             command += &format!(" --cause {}", cause.as_str());
         }
         if self.address.is_some() || self.text.starts_with('@') {
-            command += &format!(" {}", shell_word(&self.text));
+            command += &format!(" {}", shell_quote(&self.text));
         } else if !self.text.is_empty() {
-            command += &format!(" --limit 1000000 | grep -F -e {}", shell_word(&self.text));
+            command += &format!(" --limit 1000000 | grep -F -e {}", shell_quote(&self.text));
         }
         command
     }
@@ -131,11 +131,11 @@ async fn find(
 }
 
 async fn list(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let own = own_tenant(&console.client);
     let page = Page::new("Suppressions", "/suppressions");
     let form = search_form(&params, own.is_none());
-    let search = match Search::of(&params, own.as_deref()) {
+    let search = match Search::from_params(&params, own.as_deref()) {
         Ok(search) => search,
         Err(failure) => {
             let content =
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     fn search(query: &str) -> Search {
-        Search::of(&Params::parse(query.as_bytes()), None).unwrap()
+        Search::from_params(&Params::parse(query.as_bytes()), None).unwrap()
     }
 
     fn entry(address: &str) -> Entry {
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn a_tenant_searches_its_own_list() {
-        let search = Search::of(&Params::parse(b"tenant=bank"), Some("shop")).unwrap();
+        let search = Search::from_params(&Params::parse(b"tenant=bank"), Some("shop")).unwrap();
         assert_eq!(search.tenant.as_deref(), Some("shop"));
     }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use delivery::{Credential, Credentials};
 use prost::Message;
-use resource::seal::{Bound, Sealed, SealingKeys, SecretBody};
+use resource::seal::{SealContext, Sealed, SealingKeys, SecretBody};
 use resource::{DocumentKey, Documents};
 
 use super::read_sealing_keys;
@@ -15,7 +15,7 @@ pub struct SealedCredentials {
     dir: Option<PathBuf>,
     /// The last of each document that opened: while a new one does not, the former goes on.
     opened: BTreeMap<DocumentKey, (Sealed, Credential)>,
-    waits: bool,
+    needs_retry: bool,
 }
 
 impl SealedCredentials {
@@ -23,13 +23,13 @@ impl SealedCredentials {
         SealedCredentials {
             dir,
             opened: BTreeMap::new(),
-            waits: false,
+            needs_retry: false,
         }
     }
 
     /// Some do not open: what is missing may come.
-    pub fn waits(&self) -> bool {
-        self.waits
+    pub fn needs_retry(&self) -> bool {
+        self.needs_retry
     }
 
     /// All that can be used, beside what the node has of its `own`; and by document what cannot.
@@ -67,7 +67,7 @@ impl SealedCredentials {
                 }
             }
         }
-        self.waits = !faults.is_empty();
+        self.needs_retry = !faults.is_empty();
         let mut credentials = own;
         for (key, (_, credential)) in &self.opened {
             let name = format!("{}/{}", key.namespace, key.name);
@@ -85,7 +85,7 @@ fn open_one(
 ) -> Result<Credential, String> {
     let cluster_id = <&[u8; 16]>::try_from(cluster_id)
         .map_err(|_| "the cluster's id is not known yet".to_owned())?;
-    let bound = Bound::credential(cluster_id, &key.namespace, &key.name);
+    let bound = SealContext::credential(cluster_id, &key.namespace, &key.name);
     let opened = sealing.open(bound, sealed).map_err(|e| e.to_string())?;
     let secret = SecretBody::decode(&*opened)
         .map_err(|_| "what is sealed is no credential of this version".to_owned())?;
@@ -100,7 +100,7 @@ fn open_one(
 
 #[cfg(test)]
 mod tests {
-    use resource::encode::{self, Named};
+    use resource::encode::{self, ResourceId};
     use resource::seal::SealingKey;
 
     use super::*;
@@ -116,8 +116,8 @@ mod tests {
             certificate: None,
             refresh_token: format!("{password} refresh"),
         };
-        let bound = Bound::credential(&CLUSTER, "shop", "provider");
-        let named = Named {
+        let bound = SealContext::credential(&CLUSTER, "shop", "provider");
+        let named = ResourceId {
             namespace: "shop",
             name: "provider",
             generation: 0,
@@ -126,14 +126,14 @@ mod tests {
         let mut documents = Documents::default();
         assert!(
             documents
-                .take([(document.key, document.body)], [])
+                .apply_changes([(document.key, document.body)], [])
                 .is_empty()
         );
         documents
     }
 
     #[test]
-    fn a_credential_opens_with_its_key_and_the_former_one_goes_on_until_then() {
+    fn previous_credential_is_used_until_new_one_is_unsealed() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("1"), [1; 32]).unwrap();
         let mut credentials = SealedCredentials::new(Some(dir.path().into()));
@@ -157,12 +157,12 @@ mod tests {
         assert_eq!(password(&opened).as_deref(), Some("old"));
         let fault = &faults["Credential/shop/provider"];
         assert!(fault.contains("sealed with key `2`"), "{fault}");
-        assert!(credentials.waits());
+        assert!(credentials.needs_retry());
         // The key comes.
         std::fs::write(dir.path().join("2"), [2; 32]).unwrap();
         let (opened, _) = credentials.open(&changed, &CLUSTER, none());
         assert_eq!(password(&opened).as_deref(), Some("new"));
-        assert!(!credentials.waits());
+        assert!(!credentials.needs_retry());
         // What is declared no more logs in nowhere.
         let (opened, _) = credentials.open(&Documents::default(), &CLUSTER, none());
         assert_eq!(password(&opened), None);

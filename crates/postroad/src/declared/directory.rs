@@ -3,7 +3,7 @@
 use proto::v1::RejectedDocument;
 use proto::{QueueClient, Role};
 
-use crate::resource_dir::Followed as Files;
+use crate::resource_dir::WatchedDir as Files;
 use crate::secret_files::SECRETS;
 
 /// Keeps the queue informed that this node reads `files`, and whether it can use them.
@@ -14,7 +14,9 @@ pub async fn report(mut files: Files, queue: QueueClient, role: Role) {
         let tenants = Vec::from_iter(files.status.borrow_and_update().tenants.clone());
         let path = files.path.display().to_string();
         let rejected = rejections(&files, role);
-        stream.decline(revision, path, rejected, tenants).await;
+        stream
+            .acknowledge_local_files(revision, path, rejected, tenants)
+            .await;
         tokio::select! {
             news = stream.next() => revision = news.revision,
             Ok(()) = files.status.changed() => {}

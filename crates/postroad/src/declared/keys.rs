@@ -4,27 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use delivery::{MissingKey, SigningKey};
-use resource::seal::{Bound, SEALING_KEY_OCTETS, SealingKey, SealingKeys};
+use resource::seal::{SEALING_KEY_BYTES, SealContext, SealingKey, SealingKeys};
 use resource::{Catalog, DocumentKey, Documents, Key};
 
 use crate::failure::Failure;
 
 /// Keys that were opened, and where what opens them is.
-pub struct Keys {
+pub struct SealedDkimKeys {
     dir: Option<PathBuf>,
     /// The last of each document that opened: while a new one does not, the former goes on signing.
-    opened: BTreeMap<DocumentKey, Opened>,
+    opened: BTreeMap<DocumentKey, UnsealedKey>,
     faults: BTreeMap<String, String>,
 }
 
-struct Opened {
+struct UnsealedKey {
     of: Key,
     pem: Vec<u8>,
 }
 
-impl Keys {
-    pub fn new(dir: Option<PathBuf>) -> Keys {
-        Keys {
+impl SealedDkimKeys {
+    pub fn new(dir: Option<PathBuf>) -> SealedDkimKeys {
+        SealedDkimKeys {
             dir,
             opened: BTreeMap::new(),
             faults: BTreeMap::new(),
@@ -32,7 +32,7 @@ impl Keys {
     }
 
     /// Some do not open: what is missing may come.
-    pub fn waits(&self) -> bool {
+    pub fn needs_retry(&self) -> bool {
         !self.faults.is_empty()
     }
 
@@ -46,16 +46,16 @@ impl Keys {
         self.open_all(documents, cluster_id);
         let mut signing = delivery::SigningKeys::default();
         for dkim in catalog.dkim() {
-            let missing = match dkim.defer_without {
+            let missing = match dkim.defer_without_key {
                 true => MissingKey::Defer,
                 false => MissingKey::SendUnsigned,
             };
-            signing.domain(&dkim.tenant, &dkim.domain, missing);
+            signing.add_domain(&dkim.tenant, &dkim.domain, missing);
             signing.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());
         }
         for (name, key) in documents.signing_keys().filter(|(_, key)| key.active) {
             // Another tenant's key does not sign, whatever it says of its domain.
-            let of = |dkim: &&resource::Dkim| {
+            let of = |dkim: &&resource::DkimSettings| {
                 *dkim.domain == *key.domain && *dkim.tenant == *name.namespace
             };
             let (Some(dkim), Some(opened)) =
@@ -102,7 +102,7 @@ impl Keys {
             match opened {
                 Ok(pem) => {
                     let of = key.clone();
-                    self.opened.insert(name.clone(), Opened { of, pem });
+                    self.opened.insert(name.clone(), UnsealedKey { of, pem });
                 }
                 Err(fault) => drop(self.faults.insert(name.to_string(), fault)),
             }
@@ -113,7 +113,7 @@ impl Keys {
 fn open_one(sealing: &SealingKeys, cluster_id: &[u8], key: &Key) -> Result<Vec<u8>, String> {
     let cluster_id = <&[u8; 16]>::try_from(cluster_id);
     let cluster_id = cluster_id.map_err(|_| "the cluster's id is not known yet".to_owned())?;
-    let bound = Bound::key(cluster_id, &key.domain, &key.selector);
+    let bound = SealContext::key(cluster_id, &key.domain, &key.selector);
     let pem = sealing
         .open(bound, &key.sealed)
         .map_err(|e| e.to_string())?;
@@ -129,8 +129,8 @@ fn open_one(sealing: &SealingKeys, cluster_id: &[u8], key: &Key) -> Result<Vec<u
 pub fn read_sealing_keys(dir: &Path) -> Result<SealingKeys, Failure> {
     let failed = |path: &Path, error: &dyn std::fmt::Display| {
         Failure::Failed(format!(
-            "cannot read sealing keys in {}: {error}; --seal names a directory of files with {SEALING_KEY_OCTETS} octets each, or with these in hexadecimal or base64",
-            ::keys::shown_path(path)
+            "cannot read sealing keys in {}: {error}; --seal names a directory of files with {SEALING_KEY_BYTES} octets each, or with these in hexadecimal or base64",
+            ::keys::redacted_path(path)
         ))
     };
     let mut keys = Vec::new();
@@ -144,9 +144,9 @@ pub fn read_sealing_keys(dir: &Path) -> Result<SealingKeys, Failure> {
         if name.starts_with('.') || !path.is_file() {
             continue;
         }
-        let octets = ::keys::read_limited(&path).map_err(|e| failed(dir, &e))?;
-        let key = ::keys::sealing_key(&octets)
-            .ok_or_else(|| failed(&path, &format!("the file has {} octets", octets.len())))?;
+        let bytes = ::keys::read_limited(&path).map_err(|e| failed(dir, &e))?;
+        let key = ::keys::sealing_key(&bytes)
+            .ok_or_else(|| failed(&path, &format!("the file has {} octets", bytes.len())))?;
         keys.push(SealingKey::new(name, &key));
     }
     Ok(SealingKeys::new(keys))

@@ -13,7 +13,7 @@ pub struct SealedSinks {
     dir: Option<PathBuf>,
     /// The last version of each document that opened. It stays in use while a newer one does not open.
     opened: BTreeMap<DocumentKey, (Sealed, SinkSecrets)>,
-    waits: bool,
+    needs_retry: bool,
 }
 
 impl SealedSinks {
@@ -21,13 +21,13 @@ impl SealedSinks {
         SealedSinks {
             dir,
             opened: BTreeMap::new(),
-            waits: false,
+            needs_retry: false,
         }
     }
 
     /// Whether a document did not open. Its sealing key may still arrive.
-    pub fn waits(&self) -> bool {
-        self.waits
+    pub fn needs_retry(&self) -> bool {
+        self.needs_retry
     }
 
     /// Gives the catalog's sinks their secrets. Returns the errors by document.
@@ -49,7 +49,7 @@ impl SealedSinks {
             }
             self.opened.extend(known.map(|known| (key.clone(), known)));
         }
-        self.waits = !faults.is_empty();
+        self.needs_retry = !faults.is_empty();
         catalog.set_sink_secrets(|key| self.opened.get(key).map(|(_, secrets)| secrets.clone()));
         faults
     }

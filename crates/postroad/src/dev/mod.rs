@@ -153,10 +153,10 @@ fn up_settings(dev: &settings::Dev, files: &Path) -> Result<settings::Up, Failur
 /// it whenever it is offered, and then refuse the certificate.
 fn edges(config: edge::Config) -> Vec<edge::Config> {
     let modes = [
-        edge::StartTlsUse::Never,
-        edge::StartTlsUse::WithCertificates,
+        edge::StartTlsPolicy::Never,
+        edge::StartTlsPolicy::WithCertificates,
     ];
-    let edge = |(address, starttls): (&SocketAddr, edge::StartTlsUse)| edge::Config {
+    let edge = |(address, starttls): (&SocketAddr, edge::StartTlsPolicy)| edge::Config {
         listen: vec![*address],
         starttls,
         any_login: true,

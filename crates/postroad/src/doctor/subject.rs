@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use ::doctor::{Selector, Subject};
-use resource::{Catalog, Names, Route, apex, parse_domain, parse_hostname};
+use resource::{Catalog, HostnameCandidates, Route, apex, parse_domain, parse_hostname};
 
 use super::Args;
 use crate::admin::key_files;
@@ -32,7 +32,7 @@ pub fn of(args: &Args) -> Result<(Subject, Vec<SocketAddr>), Failure> {
     let mut signer = subject.domain.clone();
     let mut servers = Vec::new();
     if let Some(dir) = &args.files {
-        let catalog = declared(dir, &mut subject)?;
+        let catalog = load_from_directory(dir, &mut subject)?;
         servers = catalog.resolvers().to_vec();
         if let Some(key) = subject.selectors.first() {
             signer.clone_from(&key.domain);
@@ -76,16 +76,16 @@ fn selector(text: &str) -> Result<String, Failure> {
 /// domain is declared.
 pub fn describe(catalog: &Catalog, subject: &mut Subject) -> bool {
     let domain = subject.domain.as_str();
-    let sender = catalog.sender_of(domain);
+    let sender = catalog.outbound_declaration(domain);
     let inbound = catalog.inbound(domain);
     let takes_bounces = catalog.return_path_tenant(domain).is_some();
     // Without targets the relay follows the MX records itself: if they named only the relay, its mail would have nowhere to go.
     subject.inbound = inbound.map_or(takes_bounces, |inbound| !inbound.targets.is_empty());
     let name = |pool: Option<&str>| {
-        let names = Names {
+        let names = HostnameCandidates {
             pool,
             cluster: catalog.hostname(),
-            ..Names::default()
+            ..HostnameCandidates::default()
         };
         pool.or(names.cluster)
             .map(|_| names.decide().name.to_owned())
@@ -103,7 +103,7 @@ pub fn describe(catalog: &Catalog, subject: &mut Subject) -> bool {
 }
 
 /// Fills in what a directory says of the subject's domain.
-pub fn declared(dir: &Path, subject: &mut Subject) -> Result<Catalog, Failure> {
+pub fn load_from_directory(dir: &Path, subject: &mut Subject) -> Result<Catalog, Failure> {
     let (compiled, _) = crate::resource_dir::compile_dir(dir).map_err(Failure::failed)?;
     let catalog = compiled.catalog();
     let domain = subject.domain.clone();
@@ -113,7 +113,7 @@ pub fn declared(dir: &Path, subject: &mut Subject) -> Result<Catalog, Failure> {
             dir.display()
         ));
     }
-    let sender = catalog.sender_of(&domain);
+    let sender = catalog.outbound_declaration(&domain);
     for key in compiled
         .keys
         .iter()
@@ -149,7 +149,7 @@ fn has_smart_host(catalog: &Catalog, sender: &str, domain: &str) -> bool {
 }
 
 fn warn(text: &str) {
-    eprintln!("warning: {}", plain(&keys::hide(text)));
+    eprintln!("warning: {}", plain(&keys::redact_keys(text)));
 }
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mx_records_that_the_relay_delivers_by_need_not_name_the_relay() {
+    fn inbound_domain_without_targets_needs_no_mx_to_relay() {
         for (inbound, expected) in [("{}", false), ("{targets: [{host: mx.internal}]}", true)] {
             let dir = tempfile::tempdir().unwrap();
             let text = format!(
@@ -168,7 +168,7 @@ mod tests {
                 domain: "shop.example".into(),
                 ..Subject::default()
             };
-            assert!(declared(dir.path(), &mut subject).is_ok());
+            assert!(load_from_directory(dir.path(), &mut subject).is_ok());
             assert_eq!(subject.inbound, expected, "{inbound}");
         }
     }

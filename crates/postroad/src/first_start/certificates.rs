@@ -9,14 +9,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use proto::{NodeTls, Role, pki};
 
-use super::{Installation, cannot, pki_dir};
+use super::{Installation, io_failure, pki_dir};
 use crate::failure::Failure;
 
 /// A certificate that has less left is made anew. It lives 365 days, so renewal is practised every two months, and where
 /// it fails there is most of a year to see to it.
-const LEFT_MIN: Duration = Duration::from_secs(300 * 24 * 60 * 60);
-/// Between two looks while an `up` runs: short beside `LEFT_MIN`, and what fails is said once a day.
-pub const LOOK_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
+const REMAINING_VALIDITY_MIN: Duration = Duration::from_secs(300 * 24 * 60 * 60);
+/// Between two looks while an `up` runs: short beside `REMAINING_VALIDITY_MIN`, and what fails is said once a day.
+pub const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How often the wall clock is checked for a jump, which can invalidate every certificate.
 const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ pub fn make(data: &Path, installation: &Installation) -> Result<(), Failure> {
     let (new, place) = (data.join("pki.new"), data.join("pki"));
     for leftover in [&new, &place] {
         if leftover.exists() {
-            fs::remove_dir_all(leftover).map_err(|e| cannot("remove", leftover, e))?;
+            fs::remove_dir_all(leftover).map_err(|e| io_failure("remove", leftover, e))?;
         }
     }
     let ca = new.join("ca");
@@ -61,12 +61,12 @@ pub fn make(data: &Path, installation: &Installation) -> Result<(), Failure> {
     for Holder { role, name, dir } in holders(installation) {
         pki::issue(&ca, role, &name, &new.join(dir)).map_err(Failure::failed)?;
     }
-    fs::rename(&new, &place).map_err(|e| cannot("create", &place, e))
+    fs::rename(&new, &place).map_err(|e| io_failure("create", &place, e))
 }
 
 /// Renews for as long as it is polled: who must connect again after a year would be refused by certificates of the start.
 /// The nodes read their files again by themselves.
-pub async fn follow(data: PathBuf, installation: Installation, every: Duration) {
+pub async fn renew_periodically(data: PathBuf, installation: Installation, every: Duration) {
     loop {
         sleep_unless_clock_jumps(every, SystemTime::now).await;
         let (data, installation) = (data.clone(), installation.clone());
@@ -103,14 +103,14 @@ pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Resul
     for holder in holders(installation) {
         let dir = pki_dir(data, &holder.dir);
         match condition(&dir, now) {
-            Condition::Good => {}
+            CertificateState::Good => {}
             // The former one does for months, so this is no reason not to start.
-            Condition::EndsSoon => {
+            CertificateState::ExpiresSoon => {
                 if let Err(failure) = replace(data, &holder, &dir) {
                     tracing::warn!(%failure, dir = %dir.display(), "a certificate could not be renewed; it is tried again");
                 }
             }
-            Condition::Unusable(why) => {
+            CertificateState::Unusable(why) => {
                 tracing::warn!(why, "a certificate cannot be used; another one is made");
                 replace(data, &holder, &dir)?;
             }
@@ -120,16 +120,16 @@ pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Resul
 }
 
 /// How the files of a holder are.
-enum Condition {
+enum CertificateState {
     Good,
-    EndsSoon,
+    ExpiresSoon,
     Unusable(String),
 }
 
-fn condition(dir: &Path, now: SystemTime) -> Condition {
+fn condition(dir: &Path, now: SystemTime) -> CertificateState {
     // It reads all three files, and sees that they belong together and are valid now.
     if let Err(error) = NodeTls::load(dir) {
-        return Condition::Unusable(error.to_string());
+        return CertificateState::Unusable(error.to_string());
     }
     // The end is asked for, not the file's age: a directory that was copied looks young.
     let end = fs::read(dir.join(pki::NODE_CERTIFICATE))
@@ -138,8 +138,8 @@ fn condition(dir: &Path, now: SystemTime) -> Condition {
         .and_then(|seconds| u64::try_from(seconds).ok())
         .map(|seconds| UNIX_EPOCH + Duration::from_secs(seconds));
     match end {
-        Some(end) if end > now + LEFT_MIN => Condition::Good,
-        _ => Condition::EndsSoon,
+        Some(end) if end > now + REMAINING_VALIDITY_MIN => CertificateState::Good,
+        _ => CertificateState::ExpiresSoon,
     }
 }
 
@@ -148,16 +148,16 @@ fn condition(dir: &Path, now: SystemTime) -> Condition {
 fn replace(data: &Path, holder: &Holder, dir: &Path) -> Result<(), Failure> {
     let new = dir.with_extension("new");
     if new.exists() {
-        fs::remove_dir_all(&new).map_err(|e| cannot("remove", &new, e))?;
+        fs::remove_dir_all(&new).map_err(|e| io_failure("remove", &new, e))?;
     }
     let (role, name) = (holder.role, &holder.name);
     pki::issue(&data.join("pki/ca"), role, name, &new).map_err(Failure::failed)?;
-    fs::create_dir_all(dir).map_err(|e| cannot("create", dir, e))?;
+    fs::create_dir_all(dir).map_err(|e| io_failure("create", dir, e))?;
     for file in [pki::CA_CERTIFICATE, pki::NODE_KEY, pki::NODE_CERTIFICATE] {
         let place = dir.join(file);
-        fs::rename(new.join(file), &place).map_err(|e| cannot("replace", &place, e))?;
+        fs::rename(new.join(file), &place).map_err(|e| io_failure("replace", &place, e))?;
     }
-    fs::remove_dir(&new).map_err(|e| cannot("remove", &new, e))?;
+    fs::remove_dir(&new).map_err(|e| io_failure("remove", &new, e))?;
     tracing::info!(%role, name, "made a new certificate");
     Ok(())
 }
@@ -182,9 +182,9 @@ mod tests {
     }
 
     /// Puts an edge's certificate there that ends in ten days, and gives it.
-    fn grow_old(data: &Path, dir: &Path) -> Vec<u8> {
+    fn install_expiring_certificate(data: &Path, dir: &Path) -> Vec<u8> {
         let of_ca = |file: &str| fs::read_to_string(data.join("pki/ca").join(file)).unwrap();
-        let ca = pki::Pair {
+        let ca = pki::CertificateAndKey {
             certificate: of_ca(pki::CA_CERTIFICATE),
             key: of_ca(pki::CA_KEY),
         };
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_crash_left_the_next_start_makes_good() {
+    fn startup_repairs_certificates_after_crash() {
         let moved_away = |dir: &Path| fs::rename(dir, dir.with_extension("new")).unwrap();
         let without_certificate =
             |dir: &Path| fs::remove_file(dir.join(pki::NODE_CERTIFICATE)).unwrap();
@@ -216,22 +216,22 @@ mod tests {
     }
 
     #[test]
-    fn one_that_ends_soon_is_renewed_at_a_start_and_one_that_does_not_stays() {
+    fn startup_renews_only_expiring_certificates() {
         let (data, edge) = place();
         let first = certificate(&edge);
         drop(open(data.path(), None).unwrap());
         assert_eq!(certificate(&edge), first);
 
-        let old = grow_old(data.path(), &edge);
+        let old = install_expiring_certificate(data.path(), &edge);
         drop(open(data.path(), None).unwrap());
         assert_ne!(certificate(&edge), old);
         NodeTls::load(&edge).unwrap();
     }
 
     #[test]
-    fn without_the_key_of_the_ca_one_that_can_be_used_is_used() {
+    fn valid_certificate_is_kept_without_ca_key() {
         let (data, edge) = place();
-        let old = grow_old(data.path(), &edge);
+        let old = install_expiring_certificate(data.path(), &edge);
         fs::remove_file(data.path().join("pki/ca").join(pki::CA_KEY)).unwrap();
         drop(open(data.path(), None).unwrap());
         assert_eq!(certificate(&edge), old);
@@ -242,28 +242,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_clock_that_is_set_back_ends_the_wait_for_the_next_renewal() {
+    async fn backward_clock_jump_triggers_renewal_check() {
         let ahead = std::cell::Cell::new(DAY * 400);
         let wall = || SystemTime::now() + ahead.take();
-        let wait = sleep_unless_clock_jumps(LOOK_EVERY, wall);
+        let wait = sleep_unless_clock_jumps(RENEWAL_CHECK_INTERVAL, wall);
         let ended = tokio::time::timeout(Duration::from_secs(60), wait).await;
         assert!(ended.is_ok());
     }
 
     #[tokio::test]
-    async fn an_up_that_runs_renews_too() {
+    async fn running_up_renews_certificates() {
         let (data, edge) = place();
         let opened = open(data.path(), None).unwrap();
-        let old = grow_old(data.path(), &edge);
+        let old = install_expiring_certificate(data.path(), &edge);
         let (dir, often) = (data.path().to_owned(), Duration::from_millis(1));
-        let following = tokio::spawn(follow(dir, opened.installation.clone(), often));
+        let following = tokio::spawn(renew_periodically(dir, opened.installation.clone(), often));
         let renewed = async {
             while certificate(&edge) == old {
                 tokio::time::sleep(often).await;
             }
         };
-        let patience = Duration::from_secs(60);
-        tokio::time::timeout(patience, renewed)
+        let time_limit = Duration::from_secs(60);
+        tokio::time::timeout(time_limit, renewed)
             .await
             .expect("it is renewed");
         following.abort();

@@ -5,25 +5,25 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::{Opened, cannot, lock, open_locked, running};
+use super::{DataDir, io_failure, lock, open_locked, running};
 use crate::failure::Failure;
 use crate::private;
 use crate::settings::{DATA_DEFAULT, DEV_DATA_DEFAULT};
 
 /// The file that marks a directory of `dev`.
-const MARK: &str = "DEV";
+const MARKER_FILE: &str = "DEV";
 
 /// Opens the data directory of `dev`, and marks it before anything else is stored there.
-pub fn open_dev(data: &Path) -> Result<Opened, Failure> {
+pub fn open_dev(data: &Path) -> Result<DataDir, Failure> {
     // First without the lock, so that a foreign directory is left untouched.
     refuse_foreign(data)?;
     private::directory(data, &private::UP)?;
     let lock = lock(data)?;
     refuse_foreign(data)?;
-    let mark = data.join(MARK);
+    let mark = data.join(MARKER_FILE);
     File::create(&mark)
         .and_then(|_| File::open(data)?.sync_all())
-        .map_err(|error| cannot("write", &mark, error))?;
+        .map_err(|error| io_failure("write", &mark, error))?;
     open_locked(data, None, lock)
 }
 
@@ -54,7 +54,7 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
     let mut entries = match fs::read_dir(data) {
         Ok(entries) => entries.flatten(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(cannot("read", data, error)),
+        Err(error) => return Err(io_failure("read", data, error)),
     };
     let is_empty =
         entries.all(|entry| matches!(entry.file_name().to_str(), Some("LOCK" | "lost+found")));
@@ -68,9 +68,9 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
 }
 
 fn is_marked(data: &Path) -> Result<bool, Failure> {
-    let mark = data.join(MARK);
+    let mark = data.join(MARKER_FILE);
     mark.try_exists()
-        .map_err(|error| cannot("read", &mark, error))
+        .map_err(|error| io_failure("read", &mark, error))
 }
 
 #[cfg(test)]

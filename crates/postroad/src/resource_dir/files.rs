@@ -5,26 +5,26 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use keys::Stamp;
+use keys::FileStamp;
 
 use super::DirError;
 use crate::input::{self, ReadError};
 
 /// Endings of files that hold resources, in any letter case.
-const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// What begins so is left beside a file by macOS, Emacs and office programs.
-const LEFT_BESIDE: [&str; 4] = ["._", ".#", ".~", "~$"];
+const AUXILIARY_PREFIXES: [&str; 4] = ["._", ".#", ".~", "~$"];
 /// Endings that programs put behind such a name, or in its place, unasked.
-const PUT_BEHIND: [&str; 8] = ["txt", "text", "rtf", "doc", "docx", "odt", "htm", "html"];
+const EDITOR_EXTENSIONS: [&str; 8] = ["txt", "text", "rtf", "doc", "docx", "odt", "htm", "html"];
 /// Endings of files that were put aside, or are there to be copied.
-const PUT_ASIDE: [&str; 16] = [
+const INACTIVE_EXTENSIONS: [&str; 16] = [
     "bak", "old", "orig", "save", "rej", "swp", "tmp", "off", "disabled", "dist", "example",
     "sample", "template", "tmpl", "tpl", "j2",
 ];
 /// Levels of directories below that are looked into.
-const LEVELS_BELOW: usize = 2;
+const SUBDIR_DEPTH_MAX: usize = 2;
 /// Entries of a directory below that are looked at: it may be anybody's home.
-const ENTRIES_BELOW: usize = 1000;
+const SUBDIR_ENTRIES_MAX: usize = 1000;
 /// Directory of keys and passwords, which hold no resources.
 const SECRETS: &str = "secrets";
 /// What every resource names; a `package.json` does not.
@@ -37,10 +37,10 @@ const NEWER_POOLS: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
 /// Fields that a resource may begin with.
 const FIELDS: [&str; 4] = ["apiversion", "kind", "metadata", "spec"];
 /// Octets of another file that are looked through for [`GROUP`]; a resource names it first.
-const PEEK_OCTETS: u64 = 4096;
+const PEEK_BYTES: u64 = 4096;
 
 /// Tells one state of a directory from another without reading the files.
-pub(super) type Fingerprint = Vec<(PathBuf, Stamp)>;
+pub(super) type Fingerprint = Vec<(PathBuf, FileStamp)>;
 
 /// What a directory holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,8 +61,8 @@ pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
     let mut files = Files::default();
     for (file, ..) in fingerprint(path)? {
         let name = name_of(&file);
-        let octets = match read_file(&file) {
-            Ok(octets) => octets,
+        let bytes = match read_file(&file) {
+            Ok(bytes) => bytes,
             Err(ReadError::Io(source)) => return Err(DirError::io(&file, source)),
             Err(error) if is_always_read(&file) || peek(&file).contains(GROUP) => {
                 let fault = format!("{error}; split it into several files");
@@ -74,7 +74,7 @@ pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
                 continue;
             }
         };
-        let text = match resource::text_of(&octets) {
+        let text = match resource::decode_text(&bytes) {
             Ok(text) => text,
             Err(_) if !is_always_read(&file) => {
                 files.others.push(name);
@@ -91,7 +91,7 @@ pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
         }
         files.texts.push((name, text));
     }
-    files.notes.extend(passed_by(path)?);
+    files.notes.extend(ignored_file_notes(path)?);
     Ok(files)
 }
 
@@ -105,7 +105,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
 pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {
     let mut files = Fingerprint::new();
     for file in entries(path)? {
-        if !ending(&file).is_some_and(|ending| is_resource_ending(&ending)) {
+        if !ending(&file).is_some_and(|ending| is_resource_extension(&ending)) {
             continue;
         }
         let mut newer = NEWER_POOLS.iter().map(|name| path.join(name));
@@ -115,7 +115,7 @@ pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {
         };
         let meta = fs::metadata(&file).map_err(|source| DirError::io(&file, source))?;
         if meta.is_file() {
-            files.push((file, Stamp::from(&meta)));
+            files.push((file, FileStamp::from(&meta)));
         }
     }
     files.sort();
@@ -129,7 +129,7 @@ fn entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
     for entry in fs::read_dir(path).map_err(failed)? {
         let entry = entry.map_err(failed)?.path();
         let name = name_of(&entry);
-        if !LEFT_BESIDE.iter().any(|left| name.starts_with(left)) {
+        if !AUXILIARY_PREFIXES.iter().any(|left| name.starts_with(left)) {
             entries.push(entry);
         }
     }
@@ -145,7 +145,7 @@ fn is_always_read(file: &Path) -> bool {
 }
 
 /// What looks as if it should be read.
-fn passed_by(path: &Path) -> Result<Vec<String>, DirError> {
+fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
     let mut notes = Vec::new();
     for entry in entries(path)? {
         let name = name_of(&entry);
@@ -154,7 +154,9 @@ fn passed_by(path: &Path) -> Result<Vec<String>, DirError> {
             continue;
         }
         if entry.is_dir() {
-            if name != SECRETS && holds_resources(&entry, LEVELS_BELOW, &mut { ENTRIES_BELOW }) {
+            if name != SECRETS
+                && holds_resources(&entry, SUBDIR_DEPTH_MAX, &mut { SUBDIR_ENTRIES_MAX })
+            {
                 notes.push(format!(
                     "files in {name}/ are not read: move them up, or name that directory"
                 ));
@@ -162,16 +164,19 @@ fn passed_by(path: &Path) -> Result<Vec<String>, DirError> {
             continue;
         }
         let last = ending(&entry).unwrap_or_default();
-        if is_resource_ending(&last) || name.ends_with(['~', '#']) || PUT_ASIDE.contains(&&*last) {
+        if is_resource_extension(&last)
+            || name.ends_with(['~', '#'])
+            || INACTIVE_EXTENSIONS.contains(&&*last)
+        {
             continue;
         }
         let stem = entry.file_stem().map(Path::new).unwrap_or(&entry);
-        let is_hidden_behind = ending(stem).is_some_and(|inner| is_resource_ending(&inner));
+        let is_hidden_behind = ending(stem).is_some_and(|inner| is_resource_extension(&inner));
         let wanted = match is_hidden_behind {
             true => name_of(stem),
             false => format!("{}.yaml", name_of(stem)),
         };
-        let is_meant = match PUT_BEHIND.contains(&&*last) {
+        let is_meant = match EDITOR_EXTENSIONS.contains(&&*last) {
             true => is_hidden_behind || peek(&entry).contains(GROUP),
             false => begins_as_resource(&entry),
         };
@@ -195,7 +200,7 @@ fn holds_resources(dir: &Path, levels: usize, left: &mut usize) -> bool {
         match entry.is_dir() {
             true => levels > 1 && holds_resources(entry, levels - 1, left),
             false => {
-                let may_hold = ending(entry).is_some_and(|ending| is_resource_ending(&ending));
+                let may_hold = ending(entry).is_some_and(|ending| is_resource_extension(&ending));
                 is_always_read(entry) || may_hold && begins_as_resource(entry)
             }
         }
@@ -214,21 +219,21 @@ fn begins_as_resource(file: &Path) -> bool {
 
 /// How a file begins, in small letters; nothing of one that cannot be read.
 fn peek(file: &Path) -> String {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     // Opening a pipe would wait for its writer.
     if fs::metadata(file).is_ok_and(|meta| meta.is_file())
         && let Ok(file) = fs::File::open(file)
     {
         // What was read before a fault counts.
-        let _ = file.take(PEEK_OCTETS).read_to_end(&mut octets);
+        let _ = file.take(PEEK_BYTES).read_to_end(&mut bytes);
     }
     // Also in UTF-16, where each second octet is 0.
-    octets.retain(|octet| *octet != 0);
-    String::from_utf8_lossy(&octets).to_ascii_lowercase()
+    bytes.retain(|byte| *byte != 0);
+    String::from_utf8_lossy(&bytes).to_ascii_lowercase()
 }
 
-fn is_resource_ending(ending: &str) -> bool {
-    ENDINGS.contains(&ending)
+fn is_resource_extension(ending: &str) -> bool {
+    EXTENSIONS.contains(&ending)
 }
 
 fn name_of(file: &Path) -> String {

@@ -19,12 +19,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use super::{Followed, POLL};
+use super::{POLL, WatchedDir};
 
 /// Bytes of a cause: a screenful, which fits into the socket's buffer. The node's log has the rest.
 const CAUSE_BYTES_MAX: usize = 4096;
 /// Bytes of an answer. JSON needs at most six for each byte of the cause.
-const ANSWER_BYTES_MAX: u64 = 8 * CAUSE_BYTES_MAX as u64;
+const RESPONSE_BYTES_MAX: u64 = 8 * CAUSE_BYTES_MAX as u64;
 /// The pause after each connection, so that a local user cannot keep the node busy.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
@@ -74,14 +74,14 @@ async fn socket_names(id: DirId) -> io::Result<BTreeSet<String>> {
 
 /// A node's end.
 pub struct Server {
-    files: Followed,
+    files: WatchedDir,
     id: Option<DirId>,
     listener: Option<UnixListener>,
 }
 
 impl Server {
     /// Commands find the node from now on.
-    pub async fn bind(files: Followed) -> Server {
+    pub async fn bind(files: WatchedDir) -> Server {
         let mut server = Server {
             files,
             id: None,
@@ -101,10 +101,10 @@ impl Server {
                     None
                 }
             };
-            let asked_about = self.id;
+            let bound_id = self.id;
             let dir = self.rebind().await;
             if let (Some(Ok((stream, _))), Some(dir)) = (accepted, dir)
-                && asked_about == self.id
+                && bound_id == self.id
             {
                 // The command may have given up.
                 let _ = self.answer(stream, dir.uid()).await;
@@ -135,14 +135,16 @@ impl Server {
         };
         let trusted = [0, owner, rustix::process::geteuid().as_raw()];
         let is_trusted = trusted.contains(&stream.peer_cred()?.uid());
-        let rejected = status.rejected.map(|cause| shown(&cause, is_trusted));
+        let rejected = status
+            .rejected
+            .map(|cause| cause_for_peer(&cause, is_trusted));
         let answer = serde_json::to_vec(&Answer { rejected })?;
         stream.write_all(&answer).await
     }
 }
 
 /// Any local user can connect, and a cause may quote files that the user cannot read.
-fn shown(cause: &str, is_trusted: bool) -> String {
+fn cause_for_peer(cause: &str, is_trusted: bool) -> String {
     if is_trusted {
         cause[..cause.floor_char_boundary(CAUSE_BYTES_MAX)].to_owned()
     } else {
@@ -158,7 +160,9 @@ pub async fn wait_for_nodes(dir: &Path, wait: Duration) -> Result<usize, NotInEf
     }
     let id = id_of(&tokio::fs::metadata(dir).await?);
     let names = socket_names(id).await?;
-    let questions = names.into_iter().map(|name| timeout(wait, ask(name)));
+    let questions = names
+        .into_iter()
+        .map(|name| timeout(wait, query_node(name)));
     let mut nodes = 0;
     for answer in join_all(questions).await {
         let Some(answer) = answer.map_err(|_| NotInEffect::Timeout(wait))?? else {
@@ -173,11 +177,14 @@ pub async fn wait_for_nodes(dir: &Path, wait: Duration) -> Result<usize, NotInEf
 }
 
 /// `None`: no node listens there, or it stopped meanwhile.
-async fn ask(name: String) -> io::Result<Option<Answer>> {
+async fn query_node(name: String) -> io::Result<Option<Answer>> {
     let mut bytes = Vec::new();
     let read = async {
         let stream = UnixStream::connect(name).await?;
-        stream.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes).await
+        stream
+            .take(RESPONSE_BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .await
     };
     let result = read.await;
     match result {
@@ -210,7 +217,7 @@ mod tests {
         fs::write(dir.join(format!("{name}.yaml")), text).unwrap();
     }
 
-    async fn bind(dir: &Path) -> (Followed, Server) {
+    async fn bind(dir: &Path) -> (WatchedDir, Server) {
         let files = watch_dir(dir.into(), CancellationToken::new()).await;
         let files = files.unwrap();
         (files.clone(), Server::bind(files).await)
@@ -248,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_hangs_is_not_taken_for_a_stopped_one() {
+    async fn hung_node_times_out_instead_of_counting_as_stopped() {
         let dir = tempfile::tempdir().unwrap();
         declare(dir.path(), "one");
         let _never_run = bind(dir.path()).await;
@@ -258,7 +265,10 @@ mod tests {
 
     #[test]
     fn other_users_do_not_see_the_cause() {
-        assert_eq!(shown("`hunter2` is wrong", true), "`hunter2` is wrong");
-        assert!(!shown("`hunter2` is wrong", false).contains("hunter2"));
+        assert_eq!(
+            cause_for_peer("`hunter2` is wrong", true),
+            "`hunter2` is wrong"
+        );
+        assert!(!cause_for_peer("`hunter2` is wrong", false).contains("hunter2"));
     }
 }

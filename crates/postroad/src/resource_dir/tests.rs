@@ -20,21 +20,21 @@ fn write(dir: &Path, name: &str, text: &str) {
 type CatalogUpdates = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// The domains that are relayed for, once the next change was told.
-async fn next(told: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
-    let change = tokio::time::timeout(Duration::from_secs(20), told.changed()).await;
+async fn next(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
+    let change = tokio::time::timeout(Duration::from_secs(20), updates.changed()).await;
     change.expect("a change is told").unwrap();
-    now(told)
+    now(updates)
 }
 
-fn now(told: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
-    let catalog = told.borrow_and_update().clone().unwrap_or_default();
+fn now(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
+    let catalog = updates.borrow_and_update().clone().unwrap_or_default();
     let mut domains = vec!["one.example", "two.example"];
     domains.retain(|domain| catalog.inbound(domain).is_some());
     (domains, catalog.outdated().map(str::to_owned))
 }
 
 #[tokio::test]
-async fn what_cannot_be_meant_keeps_the_previous_configuration_and_says_so() {
+async fn accidental_change_keeps_previous_config_and_is_reported() {
     let place = tempfile::tempdir().unwrap();
     let dir = place.path().join("resources");
     let away = place.path().join("away");
@@ -42,9 +42,9 @@ async fn what_cannot_be_meant_keeps_the_previous_configuration_and_says_so() {
     write(&dir, "one.yaml", &domain("one", "one.example"));
     write(&dir, "two.yaml", &domain("two", "two.example"));
     let stop = CancellationToken::new();
-    let mut told = watch_dir(dir.clone(), stop.clone()).await.unwrap().declared;
+    let mut updates = watch_dir(dir.clone(), stop.clone()).await.unwrap().declared;
     let both = vec!["one.example", "two.example"];
-    assert_eq!(now(&mut told), (both.clone(), None));
+    assert_eq!(now(&mut updates), (both.clone(), None));
 
     let restore = || write(&dir, "one.yaml", &domain("one", "one.example"));
     type Change<'a> = (&'a dyn Fn(), &'a dyn Fn(), &'a str);
@@ -88,25 +88,25 @@ async fn what_cannot_be_meant_keeps_the_previous_configuration_and_says_so() {
             "no resources any more",
         ),
     ];
-    for (change, restore, why) in changes {
+    for (change, restore, reason) in changes {
         change();
-        let (domains, outdated) = next(&mut told).await;
-        assert_eq!(domains, both, "{why}");
+        let (domains, outdated) = next(&mut updates).await;
+        assert_eq!(domains, both, "{reason}");
         let outdated = outdated.expect("it is said");
-        assert!(outdated.contains(why), "{outdated}");
+        assert!(outdated.contains(reason), "{outdated}");
         restore();
-        assert_eq!(next(&mut told).await, (both.clone(), None), "{why}");
+        assert_eq!(next(&mut updates).await, (both.clone(), None), "{reason}");
     }
 
     // What is deleted while others stay is meant; so is every change of a file.
     fs::remove_file(dir.join("one.yaml")).unwrap();
-    assert_eq!(next(&mut told).await, (vec!["two.example"], None));
+    assert_eq!(next(&mut updates).await, (vec!["two.example"], None));
     write(&dir, "two.yaml", &domain("two", "one.example"));
-    assert_eq!(next(&mut told).await, (vec!["one.example"], None));
+    assert_eq!(next(&mut updates).await, (vec!["one.example"], None));
     // The last domain goes with the node, also when pools stay.
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: p}\n";
     write(&dir, "two.yaml", pool);
-    let (domains, outdated) = next(&mut told).await;
+    let (domains, outdated) = next(&mut updates).await;
     assert_eq!(domains, ["one.example"]);
     assert!(outdated.unwrap().contains("no RelayDomain"));
     stop.cancel();
@@ -115,17 +115,20 @@ async fn what_cannot_be_meant_keeps_the_previous_configuration_and_says_so() {
 #[tokio::test]
 async fn a_directory_without_resources_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
-    let mut told = watch_dir(dir.path().into(), CancellationToken::new())
+    let mut updates = watch_dir(dir.path().into(), CancellationToken::new())
         .await
         .unwrap()
         .declared;
-    assert!(told.borrow_and_update().is_none(), "nothing is refused yet");
+    assert!(
+        updates.borrow_and_update().is_none(),
+        "nothing is refused yet"
+    );
     write(dir.path(), "one.yaml", &domain("one", "one.example"));
-    assert_eq!(next(&mut told).await, (vec!["one.example"], None));
+    assert_eq!(next(&mut updates).await, (vec!["one.example"], None));
 }
 
 #[tokio::test]
-async fn a_first_version_that_is_bad_is_an_error_that_says_what_to_do() {
+async fn invalid_first_version_fails_with_advice() {
     let dir = tempfile::tempdir().unwrap();
     let error = compile_dir(&dir.path().join("absent"))
         .unwrap_err()
@@ -147,12 +150,12 @@ async fn a_first_version_that_is_bad_is_an_error_that_says_what_to_do() {
 }
 
 #[test]
-fn files_are_read_whatever_they_are_called_or_named() {
+fn resource_files_are_recognized_and_misnamed_ones_noted() {
     let dir = tempfile::tempdir().unwrap();
     let one = domain("one", "one.example");
-    let read = |name: &str, octets: &[u8]| {
+    let read = |name: &str, bytes: &[u8]| {
         let file = dir.path().join(name);
-        fs::write(&file, octets).unwrap();
+        fs::write(&file, bytes).unwrap();
         let files = read_files(dir.path()).unwrap();
         fs::remove_file(file).unwrap();
         (files.texts.len(), files.notes)
@@ -250,7 +253,7 @@ fn domains_of_account(document: &str) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn mail_of_a_domain_that_left_still_logs_in_at_its_smart_host() {
+async fn removed_domain_keeps_its_smart_host_credentials() {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secrets/provider");
     fs::create_dir_all(&secret).unwrap();
@@ -263,7 +266,7 @@ async fn mail_of_a_domain_that_left_still_logs_in_at_its_smart_host() {
     let mut followed = watch_dir(dir.path().into(), CancellationToken::new())
         .await
         .unwrap();
-    let logs_in = |followed: &Followed| {
+    let logs_in = |followed: &WatchedDir| {
         let credentials = followed.credentials.borrow();
         credentials.get("default/provider").is_some()
     };
@@ -275,7 +278,7 @@ async fn mail_of_a_domain_that_left_still_logs_in_at_its_smart_host() {
 }
 
 #[test]
-fn of_the_operators_files_for_one_pool_the_newest_is_read() {
+fn newest_pool_file_variant_is_read() {
     let dir = tempfile::tempdir().unwrap();
     for (name, pause) in [
         ("pool.yaml", 1),

@@ -7,7 +7,7 @@ use proto::{ClientConfig, QueueClient};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::declared::Declared;
+use crate::declared::CatalogReceiver;
 
 /// Bounces that wait at most, at about a kilobyte each. One that is dropped only delays a suppression until the next bounce.
 pub const WAITING_MAX: usize = 8_192;
@@ -22,7 +22,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub async fn suppress(
     config: ClientConfig,
     mut bounces: mpsc::Receiver<Event>,
-    mut declared: Declared,
+    mut declared: CatalogReceiver,
 ) {
     let mut client = None;
     let mut batch = Vec::new();

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Probe, Role, certificate, client, node_name, process_name, serve_alone};
-use crate::declared::{self, Declared, Followed};
+use crate::declared::{self, CatalogReceiver, ConfigReceivers};
 use crate::failure::Failure;
 use crate::private;
 use crate::settings::{self, NameServers};
@@ -46,9 +46,9 @@ pub fn delivery(
     mut config: delivery::Config,
     queue: QueueClient,
     resolver: Resolver,
-    followed: Followed,
+    followed: ConfigReceivers,
 ) -> Role {
-    let Followed {
+    let ConfigReceivers {
         declared,
         keys,
         credentials,
@@ -62,13 +62,13 @@ pub fn delivery(
         tls_ca: config.tls_ca.clone(),
         catalog: declared.clone(),
     };
-    let (tell, ready) = watch::channel(false);
-    let probe = Probe::of(
+    let (ready_tx, ready) = watch::channel(false);
+    let probe = Probe::from_flag(
         "delivery",
         ready,
         "it has no lease session with some shard of the queue",
     )
-    .following(declared.clone());
+    .with_catalog(declared.clone());
     let stop = CancellationToken::new();
     let leaving = stop.clone();
     let task = Box::pin(async move {
@@ -79,7 +79,7 @@ pub fn delivery(
             resolver,
             keys,
             credentials,
-            tell,
+            ready_tx,
             leaving,
         );
         delivering.await.map_err(Failure::failed)
@@ -90,11 +90,11 @@ pub fn delivery(
 }
 
 /// Where the flags, the resources or the system say that names are resolved; what the resources say may change.
-pub fn resolver(flags: &NameServers, declared: &Declared) -> Result<Resolver, Failure> {
+pub fn resolver(flags: &NameServers, declared: &CatalogReceiver) -> Result<Resolver, Failure> {
     if !flags.resolver.is_empty() {
         return Resolver::with_name_servers(&flags.resolver).map_err(Failure::failed);
     }
-    let servers = |declared: &mut Declared| {
+    let servers = |declared: &mut CatalogReceiver| {
         let catalog = declared.borrow_and_update();
         let servers = catalog.as_ref().map(|catalog| catalog.resolvers().to_vec());
         servers.unwrap_or_default()

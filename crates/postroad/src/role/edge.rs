@@ -10,7 +10,7 @@ use resource::{AuthUse, ClientAddress, ProcessName};
 use tokio_util::sync::CancellationToken;
 
 use super::{Probe, Role, certificate, client, node_name, process_name, resolver, serve_alone};
-use crate::declared::{self, Declared};
+use crate::declared::{self, CatalogReceiver};
 use crate::failure::Failure;
 use crate::settings::Source;
 use crate::{settings, telemetry};
@@ -73,9 +73,9 @@ pub fn edge_config(
     }
     config.listen_tls = tls.listen_tls;
     config.starttls = match (tls.require_starttls, tls.no_starttls) {
-        (true, _) => edge::StartTlsUse::Required,
-        (_, true) => edge::StartTlsUse::Never,
-        _ => edge::StartTlsUse::WithCertificates,
+        (true, _) => edge::StartTlsPolicy::Required,
+        (_, true) => edge::StartTlsPolicy::Never,
+        _ => edge::StartTlsPolicy::WithCertificates,
     };
     Ok(config)
 }
@@ -105,7 +105,7 @@ pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut ed
 pub fn edge(
     config: edge::Config,
     queue: QueueClient,
-    declared: Declared,
+    declared: CatalogReceiver,
 ) -> Result<(Role, Vec<SocketAddr>), Failure> {
     let stop = CancellationToken::new();
     let follows = declared.clone();
@@ -113,9 +113,9 @@ pub fn edge(
     let (addresses, readiness) = (node.addresses().to_vec(), node.readiness());
     let probe = Probe::new("edge", move || match &*readiness.borrow() {
         edge::Readiness::Ready => Ok(()),
-        edge::Readiness::NotReady(why) => Err(why.clone()),
+        edge::Readiness::NotReady(reason) => Err(reason.clone()),
     });
-    let probe = probe.following(follows);
+    let probe = probe.with_catalog(follows);
     let task = Box::pin(async move {
         node.drained().await;
         Ok(())

@@ -11,7 +11,7 @@ use super::{Probe, Role, bounces, certificate, process_name, serve_alone};
 use crate::declared;
 use crate::failure::Failure;
 use crate::private;
-use crate::retry::{Process, RetryTimes};
+use crate::retry::{ProcessSettings, QueueConfigSource};
 use crate::settings::{self, Disk};
 use crate::telemetry;
 
@@ -21,13 +21,13 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     let times = match &settings.files {
         Some(dir) => {
             let files = declared::watch_files(dir, &CancellationToken::new()).await?;
-            RetryTimes::OwnFiles(files)
+            QueueConfigSource::OwnFiles(files)
         }
-        None => RetryTimes::Queue,
+        None => QueueConfigSource::Queue,
     };
     let config = queue_config(&settings)?;
     private::directory(&config.dir, &private::QUEUE)?;
-    let process = Process {
+    let process = ProcessSettings {
         name: process_name(settings.mail.hostname.as_deref())?,
         log_addresses: settings.logs.log_addresses,
     };
@@ -35,15 +35,19 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
 }
 
 /// A queue node; it starts at once. `times`: where its retry times come from.
-pub fn queue(mut config: queue_node::Config, process: Process, times: RetryTimes) -> Role {
-    let (tell, ready) = watch::channel(false);
-    let tell_declared = times.begin(process, &mut config);
+pub fn queue(
+    mut config: queue_node::Config,
+    process: ProcessSettings,
+    times: QueueConfigSource,
+) -> Role {
+    let (ready_tx, ready) = watch::channel(false);
+    let config_senders = times.begin(process, &mut config);
     let client = ClientConfig {
         endpoints: vec![config.advertise_client.clone()],
         tls: config.tls.clone(),
         name: config.node.to_string(),
     };
-    let probe = Probe::of(
+    let probe = Probe::from_flag(
         format!("queue {}", config.node),
         ready.clone(),
         "some shard has no leader that this node knows",
@@ -51,11 +55,11 @@ pub fn queue(mut config: queue_node::Config, process: Process, times: RetryTimes
     let stop = CancellationToken::new();
     let (sender, bounced) = mpsc::channel(bounces::WAITING_MAX);
     config.history.bounces = Some(sender);
-    let suppressing = bounces::suppress(client.clone(), bounced, tell_declared.suppression());
+    let suppressing = bounces::suppress(client.clone(), bounced, config_senders.suppression());
     tokio::spawn(stop.clone().run_until_cancelled_owned(suppressing));
-    let following = times.follow(client, ready, tell_declared, stop.clone());
+    let following = times.follow(client, ready, config_senders, stop.clone());
     tokio::spawn(stop.clone().run_until_cancelled_owned(following));
-    let running = tokio::spawn(queue_node::run(config, stop.clone(), tell));
+    let running = tokio::spawn(queue_node::run(config, stop.clone(), ready_tx));
     let task = Box::pin(async move {
         match running.await {
             Ok(outcome) => outcome.map_err(Failure::failed),
@@ -130,25 +134,25 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
 
 /// As the flag says; `None`: the file system.
 pub fn disk_bytes(disk: &Disk) -> Option<u64> {
-    disk.disk_bytes.map(|octets| octets.0)
+    disk.disk_bytes.map(|bytes| bytes.0)
 }
 
 /// As the flag says; `None` or 0: no limit.
 pub fn disk_bytes_per_second(disk: &Disk) -> Option<NonZeroU64> {
     disk.disk_bytes_per_second
-        .and_then(|octets| NonZeroU64::new(octets.0))
+        .and_then(|bytes| NonZeroU64::new(bytes.0))
 }
 
 /// As the flag says.
 pub fn segment_bytes(disk: &Disk, default: u64) -> u64 {
-    disk.segment_bytes.map_or(default, |octets| octets.0)
+    disk.segment_bytes.map_or(default, |bytes| bytes.0)
 }
 
 /// As the flags say.
 pub fn retention(disk: &Disk) -> queue_node::Retention {
     let usual = queue_node::Retention::default();
     queue_node::Retention {
-        log_bytes: disk.retain_log_bytes.map(|octets| octets.0),
+        log_bytes: disk.retain_log_bytes.map(|bytes| bytes.0),
         silence: disk
             .retain_log_seconds
             .map_or(usual.silence, std::time::Duration::from_secs),

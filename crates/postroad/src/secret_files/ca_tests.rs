@@ -13,7 +13,7 @@ spec: {domain: shop.example, inbound: {targets: [{host: a.test, tls: Required, c
 ";
 
 #[test]
-fn a_bundle_is_read_however_it_was_saved_and_the_last_good_one_stays() {
+fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
     let pair = proto::pki::make_ca("test", SystemTime::now(), Duration::from_secs(60)).unwrap();
     let der = keys::certificates(pair.certificate.as_bytes())
         .unwrap()
@@ -24,12 +24,12 @@ fn a_bundle_is_read_however_it_was_saved_and_the_last_good_one_stays() {
     let secret = dir.path().join("secrets/ca");
     fs::create_dir_all(&secret).unwrap();
     let mut secrets = Secrets::new(dir.path(), b"");
-    let mut look = || {
+    let mut load = || {
         let mut compiled = resource::compile_dir(vec![("a.yaml".into(), DOMAIN.into())]).unwrap();
         let faults = secrets.read(&mut compiled).faults.concat();
         (compiled.catalog().ca_bundle("shop/ca").cloned(), faults)
     };
-    let (bundle, fault) = look();
+    let (bundle, fault) = load();
     assert!(
         bundle.is_none() && fault.contains("has no `ca.crt`"),
         "{fault}"
@@ -40,7 +40,7 @@ fn a_bundle_is_read_however_it_was_saved_and_the_last_good_one_stays() {
     let with_key = format!("{}{}", pair.key, pair.certificate);
     for file in [windows.into_bytes(), utf16, with_key.into_bytes()] {
         fs::write(secret.join(CA_FILE), file).unwrap();
-        assert_eq!(look(), (expected.clone(), String::new()));
+        assert_eq!(load(), (expected.clone(), String::new()));
     }
     assert_eq!(stamps(dir.path()).len(), 1);
 
@@ -49,9 +49,9 @@ fn a_bundle_is_read_however_it_was_saved_and_the_last_good_one_stays() {
         (pair.certificate.repeat(200), "more than 32 KiB"),
     ] {
         fs::write(secret.join(CA_FILE), file).unwrap();
-        let (bundle, fault) = look();
+        let (bundle, fault) = load();
         assert!(bundle == expected && fault.contains(error), "{fault}");
     }
     fs::remove_dir_all(&secret).unwrap();
-    assert_eq!(look().0, None);
+    assert_eq!(load().0, None);
 }

@@ -25,7 +25,7 @@ spec: {egress: {smartHost: {host: smtp.provider.example, auth: {secretName: prov
 ";
 
 #[test]
-fn a_password_is_the_same_however_it_was_saved() {
+fn password_ignores_encoding_and_line_endings() {
     let utf16 = |text: &str| {
         let units = std::iter::once(0xfeff).chain(text.encode_utf16());
         units.flat_map(u16::to_le_bytes).collect::<Vec<_>>()
@@ -33,27 +33,30 @@ fn a_password_is_the_same_however_it_was_saved() {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secrets/web");
     fs::create_dir_all(&secret).unwrap();
-    let saved = |name: &str, octets: &[u8]| {
-        fs::write(secret.join(name), octets).unwrap();
+    let saved = |name: &str, bytes: &[u8]| {
+        fs::write(secret.join(name), bytes).unwrap();
         read(dir.path(), "web").map_err(|fault| fault.to_string())
     };
-    let octets = [
+    let bytes = [
         "pässword ".as_bytes().to_vec(),
         "pässword \n".as_bytes().to_vec(),
         "\u{feff}pässword \r\n".as_bytes().to_vec(),
         utf16("pässword \r\n"),
     ];
-    for octets in octets {
-        let login = saved(PASSWORD, &octets).unwrap();
-        assert_eq!(login.password.expose(), "pässword ", "{octets:?}");
+    for bytes in bytes {
+        let login = saved(PASSWORD, &bytes).unwrap();
+        assert_eq!(login.password.expose(), "pässword ", "{bytes:?}");
     }
-    for (octets, said) in [
+    for (bytes, expected) in [
         (&b"\n"[..], "password is empty"),
         (b"secret\nsecond", "more than one line"),
         (b"p\xe4ssword", "not in UTF-8"),
     ] {
-        let fault = saved(PASSWORD, octets).unwrap_err();
-        assert!(fault.contains(said) && !fault.contains("second"), "{fault}");
+        let fault = saved(PASSWORD, bytes).unwrap_err();
+        assert!(
+            fault.contains(expected) && !fault.contains("second"),
+            "{fault}"
+        );
     }
     saved(PASSWORD, b"theirs").unwrap();
     let both = saved(CLIENT_SECRET, b"s3cret").unwrap();
@@ -71,7 +74,7 @@ fn a_password_is_the_same_however_it_was_saved() {
 }
 
 #[test]
-fn passwords_beside_the_resources_become_verifiers_and_the_last_good_ones_stay() {
+fn password_files_become_verifiers_and_last_good_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         let path = dir.path().join(SECRETS).join(name);
@@ -79,7 +82,7 @@ fn passwords_beside_the_resources_become_verifiers_and_the_last_good_ones_stay()
         fs::write(path, text).unwrap();
     };
     let mut secrets = Secrets::new(dir.path(), b"cluster");
-    let mut look = || {
+    let mut load = || {
         let mut compiled = resource::compile_dir(vec![("a.yaml".into(), SHOP.into())]).unwrap();
         let found = secrets.read(&mut compiled);
         let documents = compiled.documents.iter();
@@ -88,7 +91,7 @@ fn passwords_beside_the_resources_become_verifiers_and_the_last_good_ones_stay()
         let verifiers = body.verifiers.iter().map(|text| text.parse().unwrap());
         (verifiers.collect::<Vec<Verifier>>(), found)
     };
-    let (verifiers, found) = look();
+    let (verifiers, found) = load();
     assert_eq!((verifiers.len(), found.faults.len()), (0, 2));
     assert!(
         found.faults[0].contains("secrets/web holds no file password"),
@@ -99,7 +102,7 @@ fn passwords_beside_the_resources_become_verifiers_and_the_last_good_ones_stay()
     write("web/password", "new\n");
     write("web/previousPassword", "old\n");
     write("provider/password", "theirs");
-    let (verifiers, found) = look();
+    let (verifiers, found) = load();
     assert_eq!(found.faults, [""; 0]);
     assert!(verifiers[0].verifies("new") && verifiers[1].verifies("old"));
     assert!(verifiers[0].shares_salt(&verifiers[1]));
@@ -107,16 +110,16 @@ fn passwords_beside_the_resources_become_verifiers_and_the_last_good_ones_stay()
     assert_eq!(provider.password.expose(), "theirs");
 
     fs::remove_dir_all(dir.path().join(SECRETS)).unwrap();
-    let (same, found) = look();
+    let (same, found) = load();
     assert_eq!((same == verifiers, found.faults.len()), (true, 2));
     assert_eq!(found.credentials.len(), 1);
 
     write("provider/password", "theirs");
-    assert_eq!(look().0, [], "the account's Secret alone is gone");
+    assert_eq!(load().0, [], "the account's Secret alone is gone");
 }
 
 #[test]
-fn a_user_name_that_two_secrets_hold_is_named() {
+fn duplicate_user_name_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["web", "blog", "provider"] {
         let secret = dir.path().join(SECRETS).join(name);

@@ -7,7 +7,7 @@ use clap::{ArgAction, Args, Subcommand};
 use super::{DATA_DEFAULT, Output};
 
 /// Letters of a name on Kubernetes at most (RFC 1123).
-const LABEL_OCTETS_MAX: usize = 63;
+const LABEL_BYTES_MAX: usize = 63;
 
 /// `postroad account`.
 #[derive(Debug, Subcommand)]
@@ -148,16 +148,16 @@ pub struct Login {
 
 /// A name as Kubernetes takes it; it becomes a part of a file's name.
 pub(super) fn label(text: &str) -> Result<String, String> {
-    let is_known = |octet: u8| matches!(octet, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    let is_known = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     let good = text.bytes().all(is_known)
         && !text.is_empty()
-        && text.len() <= LABEL_OCTETS_MAX
+        && text.len() <= LABEL_BYTES_MAX
         && !text.starts_with('-')
         && !text.ends_with('-');
     match good {
         true => Ok(text.into()),
         false => Err(format!(
-            "`{text}`: write small letters, digits and hyphens, {LABEL_OCTETS_MAX} at most, as web-shop"
+            "`{text}`: write small letters, digits and hyphens, {LABEL_BYTES_MAX} at most, as web-shop"
         )),
     }
 }
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_leads_to_no_other_directory() {
+    fn label_rejects_path_traversal_and_invalid_names() {
         assert_eq!(label("web-shop2"), Ok("web-shop2".into()));
         for wrong in [
             "",

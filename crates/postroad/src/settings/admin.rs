@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use keys::Role;
 
-use super::{DATA_DEFAULT, Filter, Login, Named};
+use super::{DATA_DEFAULT, Filter, Login, MessageSelector};
 
 /// How to reach the queue: by default the one of a `postroad up` in the default data directory.
 #[derive(Debug, Args)]
@@ -219,7 +219,7 @@ pub struct List {
 pub struct Show {
     /// Message id
     #[arg(value_name = "MESSAGE")]
-    pub message: Named,
+    pub message: MessageSelector,
     /// Print the header and body of the waiting message instead; the queue node logs who read it
     #[arg(long, conflicts_with = "output")]
     pub content: bool,

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use super::{Connection, Output};
 
 /// Writes under this name unless told otherwise.
-pub const WRITER: &str = "apply";
+pub const DEFAULT_WRITER: &str = "apply";
 
 /// `postroad apply`.
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub struct Apply {
     #[arg(short = 'f', long = "files", value_name = "DIR")]
     pub files: PathBuf,
     /// Name of the writer: what one writer declared, no other changes
-    #[arg(long, default_value = WRITER, value_name = "NAME")]
+    #[arg(long, default_value = DEFAULT_WRITER, value_name = "NAME")]
     pub writer: String,
     /// Remove what this writer declared before and DIR does not hold. At a terminal it asks before
     #[arg(long, value_enum, value_name = "WHAT")]

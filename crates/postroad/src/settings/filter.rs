@@ -10,7 +10,7 @@ use mail::{AddressError, Host, Mailbox, Ulid};
 pub struct Filter {
     /// Message ids, or items of messages as the log names them (MESSAGE.NUMBER)
     #[arg(value_name = "MESSAGE")]
-    pub messages: Vec<Named>,
+    pub messages: Vec<MessageSelector>,
     /// Return path: a whole address, in any letter case; <> is the null one
     #[arg(long, value_name = "ADDRESS", value_parser = sender)]
     pub sender: Option<String>,
@@ -64,23 +64,23 @@ impl ItemState {
 
 /// A message, or one item of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct MessageSelector {
     /// The message.
     pub message: Ulid,
     /// Only this item of it.
     pub item: Option<u32>,
 }
 
-impl FromStr for Named {
+impl FromStr for MessageSelector {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Named, String> {
+    fn from_str(text: &str) -> Result<MessageSelector, String> {
         let (message, item) = match text.split_once('.') {
             Some((message, item)) => (message, Some(item.parse::<u32>())),
             None => (text, None),
         };
         match (message.parse(), item.transpose()) {
-            (Ok(message), Ok(item)) => Ok(Named { message, item }),
+            (Ok(message), Ok(item)) => Ok(MessageSelector { message, item }),
             _ => Err(
                 "a message id has 26 letters and digits, as `postroad queue list` shows them"
                     .to_owned(),
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_as_people_write_them() {
+    fn addresses_and_domains_are_normalized() {
         let found = |text| address(text).unwrap();
         assert_eq!(found("Bob@Example.COM"), "Bob@example.com");
         assert_eq!(found(" <bob@Bücher.example>"), "bob@xn--bcher-kva.example");
@@ -154,26 +154,26 @@ mod tests {
         assert_eq!(destination("[192.0.2.1]"), Ok("[192.0.2.1]".into()));
         assert!(destination("a b").is_err());
         for half in ["bob", "bob@"] {
-            let says = address(half).unwrap_err();
-            assert!(says.contains("as bob@example.com"), "{says}");
+            let message = address(half).unwrap_err();
+            assert!(message.contains("as bob@example.com"), "{message}");
         }
     }
 
     #[test]
-    fn an_item_is_named_as_in_the_log() {
+    fn parses_message_and_item_ids() {
         let message: Ulid = "01ARZ3NDEKTSV4RRFFQ69G5FAV".parse().unwrap();
-        let named = |text: &str| text.parse::<Named>();
+        let named = |text: &str| text.parse::<MessageSelector>();
         let (whole, item) = (None, Some(2));
         assert_eq!(
             named("01ARZ3NDEKTSV4RRFFQ69G5FAV"),
-            Ok(Named {
+            Ok(MessageSelector {
                 message,
                 item: whole
             })
         );
         assert_eq!(
             named("01arz3ndektsv4rrffq69g5fav.2"),
-            Ok(Named { message, item })
+            Ok(MessageSelector { message, item })
         );
         assert!(named("01ARZ3NDEKTSV4RRFFQ69G5FAV.x").is_err());
         assert!(named("17").is_err());

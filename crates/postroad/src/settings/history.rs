@@ -171,7 +171,7 @@ fn domain(text: &str) -> Result<String, String> {
 
 /// Events have domains in A-labels.
 fn address(text: &str) -> Result<String, String> {
-    let text = events::bare(text);
+    let text = events::trim_angle_brackets(text);
     if text.starts_with('@') {
         return Ok(format!("@{}", domain(text)?));
     }
@@ -183,7 +183,7 @@ fn address(text: &str) -> Result<String, String> {
 }
 
 fn sender(text: &str) -> Result<String, String> {
-    match events::bare(text) {
+    match events::trim_angle_brackets(text) {
         "" => Ok("<>".to_owned()),
         text => address(text),
     }

@@ -49,7 +49,7 @@ pub use dev::{DEV_DATA_DEFAULT, Dev};
 pub use dkim::{DkimCommand, KeyAlgorithm, SELECTOR_DEFAULT};
 pub use doctor::Doctor;
 pub use edge::Edge;
-pub use filter::{Filter, Named};
+pub use filter::{Filter, MessageSelector};
 pub use inbox::Inbox;
 pub use init::{Init, Provider};
 pub use kubectl::{Bundle, Kube};
@@ -60,7 +60,7 @@ pub use queue::{Disk, InitialClusterState, Queue, QueueNode};
 pub use sink::{DeadLetters, SinkCommand, SinkName};
 pub use tls::MailTls;
 pub use up::{DATA_DEFAULT, SmartHostRelay, Up};
-pub use value::{InitialNode, Listener, Octets, listen_address};
+pub use value::{ByteSize, InitialNode, Listener, listen_address};
 
 /// A distributed SMTP relay: mail is accepted, appended to a replicated queue, leased, delivered and settled.
 #[derive(Debug, Parser)]
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn queue_is_a_node_or_a_question() {
+    fn queue_parses_as_node_or_subcommand() {
         let node = "postroad queue --cluster-id 6f2d2f1e-0000-4000-8000-000000000001 --node-id 2 \
                     --initial-cluster 1=a:7101,2=b:7101,3=c:7101 --pki p --data d";
         let cli = Cli::try_parse_from(node.split_whitespace()).unwrap();

@@ -7,7 +7,7 @@ use clap::Args;
 use jiff::{Span, SpanRelativeTo};
 
 use super::filter::{destination, tenant};
-use super::{Connection, Named, Output};
+use super::{Connection, MessageSelector, Output};
 
 /// Which mail a pause is about. All that are given must match.
 #[derive(Debug, Args)]
@@ -83,7 +83,7 @@ pub enum Subject {
         destination: String,
     },
     /// A message, or one item of it.
-    Message(Named),
+    Message(MessageSelector),
 }
 
 impl FromStr for Subject {
@@ -91,7 +91,7 @@ impl FromStr for Subject {
 
     fn from_str(text: &str) -> Result<Subject, String> {
         let text = text.trim();
-        if let Ok(named) = text.parse::<Named>() {
+        if let Ok(named) = text.parse::<MessageSelector>() {
             return Ok(Subject::Message(named));
         }
         let Some((local, domain)) = text.rsplit_once('@') else {
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn providers_are_taken_as_people_write_them() {
+    fn provider_names_are_normalized() {
         for (text, name) in [
             ("GMail", "gmail"),
             ("Microsoft-365", "microsoft-365"),

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use queue::ClusterId;
 
 use super::{
-    AdminListen, InitialNode, LogAddresses, MailName, Octets, QueueCommand, listen_address,
+    AdminListen, ByteSize, InitialNode, LogAddresses, MailName, QueueCommand, listen_address,
 };
 
 /// What of the disk the queue may use.
@@ -16,16 +16,16 @@ use super::{
 pub struct Disk {
     /// Disk space that the queue may use, as 20GiB [default: the whole file system]
     #[arg(long, env = "POSTROAD_DISK_BYTES", value_name = "SIZE")]
-    pub disk_bytes: Option<Octets>,
+    pub disk_bytes: Option<ByteSize>,
     /// Octets that the log may write in a second, as 50MiB, for a shared disk [default: no limit]
     #[arg(long, env = "POSTROAD_DISK_BYTES_PER_SECOND", value_name = "SIZE")]
-    pub disk_bytes_per_second: Option<Octets>,
+    pub disk_bytes_per_second: Option<ByteSize>,
     /// Size of a log segment [default: 64MiB, `up`: 16MiB]
     #[arg(long, env = "POSTROAD_SEGMENT_BYTES", value_name = "SIZE")]
-    pub segment_bytes: Option<Octets>,
+    pub segment_bytes: Option<ByteSize>,
     /// Log that is kept for replicas that lag behind, before they get a snapshot [default: a tenth of the disk, at most 20GiB]
     #[arg(long, env = "POSTROAD_RETAIN_LOG_BYTES", value_name = "SIZE")]
-    pub retain_log_bytes: Option<Octets>,
+    pub retain_log_bytes: Option<ByteSize>,
     /// How long a silent replica keeps the log beyond that size [default: 60]
     #[arg(long, env = "POSTROAD_RETAIN_LOG_SECONDS", value_name = "SECONDS")]
     pub retain_log_seconds: Option<u64>,

@@ -6,12 +6,12 @@ use std::str::FromStr;
 
 /// A number of octets, as `64MiB`, `20G` or `1048576`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Octets(pub u64);
+pub struct ByteSize(pub u64);
 
-impl FromStr for Octets {
+impl FromStr for ByteSize {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Octets, String> {
+    fn from_str(text: &str) -> Result<ByteSize, String> {
         let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
         let unit: u64 = match &text[digits.len()..] {
             "" | "B" => 1,
@@ -25,7 +25,7 @@ impl FromStr for Octets {
             .parse::<u64>()
             .ok()
             .and_then(|number| number.checked_mul(unit))
-            .map(Octets)
+            .map(ByteSize)
             .ok_or_else(|| format!("`{text}`: write a size like 512MiB or 20GiB"))
     }
 }
@@ -126,11 +126,11 @@ mod tests {
 
     #[test]
     fn sizes_have_units() {
-        assert_eq!("64MiB".parse(), Ok(Octets(64 << 20)));
-        assert_eq!("20G".parse(), Ok(Octets(20 << 30)));
-        assert_eq!("7".parse(), Ok(Octets(7)));
+        assert_eq!("64MiB".parse(), Ok(ByteSize(64 << 20)));
+        assert_eq!("20G".parse(), Ok(ByteSize(20 << 30)));
+        assert_eq!("7".parse(), Ok(ByteSize(7)));
         for wrong in ["", "MiB", "1.5G", "12x", "99999999999T"] {
-            assert!(wrong.parse::<Octets>().is_err(), "{wrong}");
+            assert!(wrong.parse::<ByteSize>().is_err(), "{wrong}");
         }
     }
 
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_to_listen_is_taken_as_people_write_it() {
+    fn listen_address_accepts_common_forms() {
         for (text, address) in [
             ("127.0.0.1:2525", "127.0.0.1:2525"),
             ("0.0.0.0:25", "0.0.0.0:25"),
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn off_is_no_listener() {
+    fn off_disables_the_listener() {
         assert_eq!("off".parse(), Ok(Listener(None)));
         assert!("8025".parse::<Listener>().is_err());
     }

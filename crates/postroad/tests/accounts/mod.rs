@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// Mail from it needs an account.
 const DOMAIN: &str = "\
@@ -17,34 +17,38 @@ metadata: {name: shop}
 spec: {domain: shop.example, outbound: {dkim: {mode: Off}}}
 ";
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     let all = [&output.stdout[..], &output.stderr].concat();
     String::from_utf8_lossy(&all).into_owned()
 }
 
 /// A place whose resources are not used by a process.
 struct Files<'a> {
-    place: &'a Place,
+    place: &'a TestEnv,
     dir: PathBuf,
 }
 
 impl Files<'_> {
-    fn new(place: &Place) -> Files<'_> {
+    fn new(place: &TestEnv) -> Files<'_> {
         let dir = place.dir.path().join("relay");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("shop.yaml"), DOMAIN).unwrap();
         Files { place, dir }
     }
 
-    fn ask(&self, arguments: &[&str]) -> Output {
+    fn run(&self, arguments: &[&str]) -> Output {
         let files = ["-f", self.dir.to_str().unwrap()];
-        self.place.ask(&[arguments, &files].concat())
+        self.place.run(&[arguments, &files].concat())
     }
 
     /// It must succeed.
-    fn done(&self, arguments: &[&str]) -> String {
-        let output = self.ask(arguments);
-        assert!(output.status.success(), "{arguments:?}: {}", said(&output));
+    fn run_ok(&self, arguments: &[&str]) -> String {
+        let output = self.run(arguments);
+        assert!(
+            output.status.success(),
+            "{arguments:?}: {}",
+            combined_output(&output)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -64,22 +68,31 @@ fn setting<'a>(settings: &'a str, name: &str) -> &'a str {
 
 #[test]
 fn an_account_is_made_changed_and_removed_in_its_file() {
-    let place = Place::new(9);
+    let place = TestEnv::new(9);
     let files = Files::new(&place);
     let add = ["account", "add", "web", "--sender", "shop.example"];
-    let told = files.done(&add);
-    assert_eq!(setting(&told, "user name"), "web@default");
-    assert_eq!(setting(&told, "port"), "2525");
-    let password = setting(&told, "password").to_owned();
+    let stdout = files.run_ok(&add);
+    assert_eq!(setting(&stdout, "user name"), "web@default");
+    assert_eq!(setting(&stdout, "port"), "2525");
+    let password = setting(&stdout, "password").to_owned();
     let file = files.read("account-web.yaml");
     assert!(password.len() >= 22 && !file.contains(&password), "{file}");
 
     // Nothing is overwritten, and nothing written that nodes could not use.
-    let again = files.ask(&add);
+    let again = files.run(&add);
     assert_eq!(again.status.code(), Some(1));
-    assert!(said(&again).contains("exists already"), "{}", said(&again));
-    let foreign = files.ask(&["account", "add", "other", "--sender", "other.example"]);
-    assert_eq!(foreign.status.code(), Some(1), "{}", said(&foreign));
+    assert!(
+        combined_output(&again).contains("exists already"),
+        "{}",
+        combined_output(&again)
+    );
+    let foreign = files.run(&["account", "add", "other", "--sender", "other.example"]);
+    assert_eq!(
+        foreign.status.code(),
+        Some(1),
+        "{}",
+        combined_output(&foreign)
+    );
     assert!(!files.dir.join("account-other.yaml").exists());
     assert_eq!(files.read("account-web.yaml"), file);
 
@@ -89,17 +102,17 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
         "spec:\n  # The old shop.\n  limits: {messagesPerHour: 100}\n",
     );
     fs::write(files.dir.join("account-web.yaml"), &own).unwrap();
-    let told = files.done(&["account", "suspend", "web"]);
-    assert!(told.contains("applies at the next start"), "{told}");
-    assert!(files.done(&["account", "list"]).contains("suspended"));
-    files.done(&["account", "resume", "web"]);
+    let stdout = files.run_ok(&["account", "suspend", "web"]);
+    assert!(stdout.contains("applies at the next start"), "{stdout}");
+    assert!(files.run_ok(&["account", "list"]).contains("suspended"));
+    files.run_ok(&["account", "resume", "web"]);
     assert_eq!(files.read("account-web.yaml"), own);
-    let told = files.done(&["account", "password", "web"]);
-    assert_ne!(setting(&told, "password"), password);
-    assert!(files.done(&["account", "list"]).contains("two passwords"));
-    let third = files.ask(&["account", "password", "web"]);
-    assert!(!third.status.success() && said(&third).contains("--drop-previous"));
-    files.done(&["account", "password", "web", "--drop-previous"]);
+    let stdout = files.run_ok(&["account", "password", "web"]);
+    assert_ne!(setting(&stdout, "password"), password);
+    assert!(files.run_ok(&["account", "list"]).contains("two passwords"));
+    let third = files.run(&["account", "password", "web"]);
+    assert!(!third.status.success() && combined_output(&third).contains("--drop-previous"));
+    files.run_ok(&["account", "password", "web", "--drop-previous"]);
     let newest = files.read("account-web.yaml");
     assert_eq!(newest.lines().count(), own.lines().count());
     assert!(
@@ -107,15 +120,15 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
         "{newest}"
     );
 
-    files.done(&["account", "remove", "web"]);
+    files.run_ok(&["account", "remove", "web"]);
     assert!(!files.dir.join("account-web.yaml").exists());
-    let gone = files.ask(&["account", "remove", "web"]);
-    assert_eq!(gone.status.code(), Some(1), "{}", said(&gone));
+    let gone = files.run(&["account", "remove", "web"]);
+    assert_eq!(gone.status.code(), Some(1), "{}", combined_output(&gone));
 }
 
 #[test]
-fn without_a_directory_the_resource_can_be_piped_and_the_settings_are_read() {
-    let place = Place::new(9);
+fn add_without_directory_prints_resource_and_settings() {
+    let place = TestEnv::new(9);
     let add = [
         "account",
         "add",
@@ -125,28 +138,28 @@ fn without_a_directory_the_resource_can_be_piped_and_the_settings_are_read() {
         "-n",
         "shop",
     ];
-    let output = place.ask(&add);
-    assert!(output.status.success(), "{}", said(&output));
+    let output = place.run(&add);
+    assert!(output.status.success(), "{}", combined_output(&output));
     let resource = String::from_utf8(output.stdout).unwrap();
     let resource: serde_json::Value = serde_saphyr::from_str(&resource).unwrap();
     assert_eq!(resource["kind"], "SubmissionAccount");
     assert_eq!(resource["metadata"]["namespace"], "shop");
     let settings = String::from_utf8(output.stderr).unwrap();
     assert_eq!(setting(&settings, "user name"), "web@shop");
-    let json = place.ask(&[&add[..], &["-o", "json"]].concat());
+    let json = place.run(&[&add[..], &["-o", "json"]].concat());
     let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(
         json["resource"]["spec"]["senders"],
         resource["spec"]["senders"]
     );
-    let wrong = place.ask(&["account", "add", "web", "--sender", "a b"]);
+    let wrong = place.run(&["account", "add", "web", "--sender", "a b"]);
     assert!(!wrong.status.success() && wrong.stdout.is_empty());
 }
 
 #[test]
-fn an_account_with_a_secret_is_applied_and_its_password_is_nowhere() {
+fn account_with_secret_works_without_leaking_password() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     let files = Files::new(&place);
     let account = "apiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {name: web}\n\
                    spec: {senders: [shop.example], secretName: web}\n";
@@ -159,9 +172,9 @@ fn an_account_with_a_secret_is_applied_and_its_password_is_nowhere() {
         "cORRECT-horse-7\r\n",
     )
     .unwrap();
-    let up = place.up_as_declared();
-    let applied = files.done(&["apply"]);
-    let got = said(&place.ask(&["get"]));
+    let up = place.up_without_files();
+    let applied = files.run_ok(&["apply"]);
+    let got = combined_output(&place.run(&["get"]));
     assert!(
         got.contains("web@default sends as shop.example"),
         "{applied}{got}"
@@ -176,19 +189,33 @@ fn an_account_with_a_secret_is_applied_and_its_password_is_nowhere() {
         command.stdin(Stdio::null()).output().unwrap()
     };
     let sent = send("cORRECT-horse-7");
-    assert!(sent.status.success(), "{}\n{}", said(&sent), place.log());
+    assert!(
+        sent.status.success(),
+        "{}\n{}",
+        combined_output(&sent),
+        place.log()
+    );
     assert!(String::from_utf8_lossy(&sink.next()).contains("with ESMTPSA"));
     let refused = send("wrong");
-    assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
-    assert!(said(&refused).contains("535"), "{}", said(&refused));
+    assert_eq!(
+        refused.status.code(),
+        Some(1),
+        "{}",
+        combined_output(&refused)
+    );
+    assert!(
+        combined_output(&refused).contains("535"),
+        "{}",
+        combined_output(&refused)
+    );
     assert!(!place.log().contains("horse") && !got.contains("horse"));
     assert!(up.stop().success());
 }
 
 #[test]
-fn applied_pools_bring_their_listener_and_their_smart_host() {
+fn applied_pools_configure_listener_and_smart_host() {
     let provider = Sink::start();
-    let place = Place::new(9);
+    let place = TestEnv::new(9);
     let files = Files::new(&place);
     let port = free_port::free_port().unwrap();
     let pools = format!(
@@ -199,10 +226,12 @@ fn applied_pools_bring_their_listener_and_their_smart_host() {
         provider.port
     );
     fs::write(files.dir.join("pools.yaml"), pools).unwrap();
-    let told = files.done(&["account", "add", "web", "--sender", "shop.example"]);
-    let up = place.up_as_declared();
-    files.done(&["apply"]);
-    assert!(said(&place.ask(&["get", "edgepools"])).contains("without a pool of their own"));
+    let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
+    let up = place.up_without_files();
+    files.run_ok(&["apply"]);
+    assert!(
+        combined_output(&place.run(&["get", "edgepools"])).contains("without a pool of their own")
+    );
 
     let server = format!("127.0.0.1:{port}");
     let send = [
@@ -214,23 +243,23 @@ fn applied_pools_bring_their_listener_and_their_smart_host() {
         "--to",
         "b@else.test",
     ];
-    let refused = said(&place.ask(&send));
+    let refused = combined_output(&place.run(&send));
     assert!(refused.contains("530"), "{refused}");
     let mut command = place.command(&send);
     command
         .args(["--user", "web@default"])
-        .env("POSTROAD_PASSWORD", setting(&told, "password"));
+        .env("POSTROAD_PASSWORD", setting(&stdout, "password"));
     let sent = command.output().unwrap();
-    assert!(sent.status.success(), "{}", said(&sent));
+    assert!(sent.status.success(), "{}", combined_output(&sent));
     assert!(String::from_utf8_lossy(&provider.next()).contains("with ESMTPSA"));
     assert!(up.stop().success());
 }
 
 #[test]
 fn simultaneous_changes_of_one_file_are_all_kept() {
-    let place = Place::new(9);
+    let place = TestEnv::new(9);
     let files = Files::new(&place);
-    files.done(&["account", "add", "web", "--sender", "shop.example"]);
+    files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
     let names: Vec<String> = (0..8).map(|n| format!("app{n}")).collect();
     let one = files.read("account-web.yaml");
     let all: Vec<String> = names
@@ -240,7 +269,7 @@ fn simultaneous_changes_of_one_file_are_all_kept() {
     fs::write(files.dir.join("all.yaml"), all.join("---\n")).unwrap();
     std::thread::scope(|scope| {
         for name in &names {
-            scope.spawn(|| files.done(&["account", "suspend", name]));
+            scope.spawn(|| files.run_ok(&["account", "suspend", name]));
         }
     });
     assert_eq!(files.read("all.yaml").matches("Suspended").count(), 8);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 
 use crate::list;
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 mod waiting;
 
@@ -15,7 +15,7 @@ const MESSAGE: &[u8] = b"Subject: waits\n\nx\n";
 /// Enough for a site to be left alone: so many connections fail in a row.
 pub const MESSAGES: usize = 6;
 
-fn said(out: &Output) -> String {
+fn combined_output(out: &Output) -> String {
     let (out, err) = (&out.stdout, &out.stderr);
     format!(
         "{}{}",
@@ -25,7 +25,7 @@ fn said(out: &Output) -> String {
 }
 
 /// Until the delivery node leaves the host alone.
-pub fn wait_for_pause(place: &Place) {
+pub fn wait_for_backoff(place: &TestEnv) {
     let is_dead =
         |line: &str| line.starts_with("postroad_dead_sites_total") && !line.ends_with(" 0");
     let until = Instant::now() + Duration::from_secs(60);
@@ -40,14 +40,14 @@ pub fn wait_for_pause(place: &Place) {
 
 /// The host was back, and its mail waited for the end of a pause that nobody could see: up to ten minutes.
 #[test]
-fn a_retry_delivers_at_once_though_connections_failed_a_moment_ago() {
+fn manual_retry_skips_connection_backoff() {
     let port = free_port().unwrap();
-    let place = Place::new(port);
+    let place = TestEnv::new(port);
     let up = place.up(&[]);
     for _ in 0..MESSAGES {
         place.send(MESSAGE);
     }
-    wait_for_pause(&place);
+    wait_for_backoff(&place);
     let waiting = list(&place, &["--state", "waiting"]);
     for item in waiting["items"].as_array().unwrap() {
         assert_ne!(item["reason"], "", "{item}");
@@ -60,41 +60,45 @@ fn a_retry_delivers_at_once_though_connections_failed_a_moment_ago() {
     );
 
     let sink = Sink::on(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
-    let asked = Instant::now();
-    let out = place.ask(&["queue", "retry", "--destination", "EXAMPLE.com.", "--yes"]);
-    assert!(out.status.success(), "{}", said(&out));
+    let started = Instant::now();
+    let out = place.run(&["queue", "retry", "--destination", "EXAMPLE.com.", "--yes"]);
+    assert!(out.status.success(), "{}", combined_output(&out));
     for _ in 0..MESSAGES {
         sink.next();
     }
     // The shortest pause is longer.
     assert!(
-        asked.elapsed() < Duration::from_secs(10),
+        started.elapsed() < Duration::from_secs(10),
         "{:?}",
-        asked.elapsed()
+        started.elapsed()
     );
     assert!(up.stop().success());
 }
 
 #[test]
-fn items_are_found_as_people_write_addresses_and_each_command_answers_alike() {
-    let place = Place::new(free_port().unwrap());
+fn queue_commands_normalize_addresses_and_respond_consistently() {
+    let place = TestEnv::new(free_port().unwrap());
     let up = place.up(&[]);
     place.send(MESSAGE);
     let found = |selection: &[&str]| list(&place, selection)["items"].as_array().unwrap().len();
     assert_eq!(found(&["--recipient", "<B@Example.COM>"]), 1);
     assert_eq!(found(&["--sender", "A@ELSEWHERE.example"]), 1);
     assert_eq!(found(&["--sender", "<>"]), 0);
-    let half = place.ask(&["queue", "list", "--recipient", "bob"]);
+    let half = place.run(&["queue", "list", "--recipient", "bob"]);
     assert_eq!(half.status.code(), Some(2));
     assert!(
-        said(&half).contains("as bob@example.com"),
+        combined_output(&half).contains("as bob@example.com"),
         "{}",
-        said(&half)
+        combined_output(&half)
     );
 
-    let hold = place.ask(&["queue", "hold", "--all", "--reason", "to look at"]);
-    assert!(said(&hold).starts_with("hold: "), "{}", said(&hold));
-    let held = |place: &Place| list(place, &["--state", "held"]);
+    let hold = place.run(&["queue", "hold", "--all", "--reason", "to look at"]);
+    assert!(
+        combined_output(&hold).starts_with("hold: "),
+        "{}",
+        combined_output(&hold)
+    );
+    let held = |place: &TestEnv| list(place, &["--state", "held"]);
     while held(&place)["items"].as_array().unwrap().is_empty() {
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -106,18 +110,22 @@ fn items_are_found_as_people_write_addresses_and_each_command_answers_alike() {
         ("retry", "1 item(s) were held"),
         ("release", "release: 1 item(s)"),
     ] {
-        let out = place.ask(&["queue", action, "--all"]);
-        assert!(said(&out).contains(words), "{}", said(&out));
+        let out = place.run(&["queue", action, "--all"]);
+        assert!(
+            combined_output(&out).contains(words),
+            "{}",
+            combined_output(&out)
+        );
     }
     let unknown = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
-    let shown = place.ask(&["queue", "show", unknown]);
+    let shown = place.run(&["queue", "show", unknown]);
     assert_eq!(shown.status.code(), Some(1));
-    assert!(said(&shown).contains(&format!("does not know {unknown}")));
-    let dropped = place.ask(&["queue", "drop", unknown, "--yes"]);
+    assert!(combined_output(&shown).contains(&format!("does not know {unknown}")));
+    let dropped = place.run(&["queue", "drop", unknown, "--yes"]);
     assert!(
-        said(&dropped).starts_with("drop: 0 item(s), as none matches"),
+        combined_output(&dropped).starts_with("drop: 0 item(s), as none matches"),
         "{}",
-        said(&dropped)
+        combined_output(&dropped)
     );
 
     // As `postroad queue list | head -1`, when `head` was quicker.
@@ -129,17 +137,21 @@ fn items_are_found_as_people_write_addresses_and_each_command_answers_alike() {
         &["get"],
     ];
     for arguments in all {
-        let heard = place.ask(arguments);
+        let baseline = place.run(arguments);
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let mut command = place.command(arguments);
         command.stdout(writer).stderr(Stdio::piped());
         let out = command.spawn().unwrap().wait_with_output().unwrap();
-        assert!(out.status.success(), "{arguments:?}: {}", said(&out));
+        assert!(
+            out.status.success(),
+            "{arguments:?}: {}",
+            combined_output(&out)
+        );
         // What it has to say beside its answer is the same.
         assert_eq!(
-            said(&out),
-            String::from_utf8_lossy(&heard.stderr),
+            combined_output(&out),
+            String::from_utf8_lossy(&baseline.stderr),
             "{arguments:?}"
         );
     }
@@ -148,7 +160,7 @@ fn items_are_found_as_people_write_addresses_and_each_command_answers_alike() {
 
 #[test]
 fn commands_say_that_a_killed_up_is_not_running() {
-    let place = Place::new(9);
+    let place = TestEnv::new(9);
     place.up(&[]).kill();
     for command in [
         "status",
@@ -157,38 +169,38 @@ fn commands_say_that_a_killed_up_is_not_running() {
         "suppress list",
         "log",
     ] {
-        let out = place.ask(&command.split(' ').collect::<Vec<_>>());
-        let text = said(&out);
+        let out = place.run(&command.split(' ').collect::<Vec<_>>());
+        let text = combined_output(&out);
         assert_eq!(out.status.code(), Some(3), "{command}: {text}");
         assert!(
             text.contains("is not running") && !text.contains("--pki"),
             "{text}"
         );
     }
-    let json = place.ask(&["status", "-o", "json"]).stdout;
+    let json = place.run(&["status", "-o", "json"]).stdout;
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(json["nodes"][0]["error"].is_string(), "{json}");
 
     // Without its lock file, a running `up` is still asked.
     let _up = place.up(&[]);
     std::fs::remove_file(place.data().join("LOCK")).unwrap();
-    let summary = place.ask(&["queue", "summary"]);
-    assert!(summary.status.success(), "{}", said(&summary));
+    let summary = place.run(&["queue", "summary"]);
+    assert!(summary.status.success(), "{}", combined_output(&summary));
 }
 
 #[test]
-fn the_variables_of_a_node_do_not_concern_queue_commands() {
-    let place = Place::new(9);
+fn queue_commands_ignore_node_environment_variables() {
+    let place = TestEnv::new(9);
     for (name, value) in [
         ("POSTROAD_LISTEN", "127.0.0.1:25,127.0.0.1:587"),
         ("POSTROAD_NODE_ID", "edge-1"),
     ] {
         let run = |arguments| place.command(arguments).env(name, value).output().unwrap();
         // It gets as far as the data directory, which a variable names too.
-        let summary = said(&run(&["queue", "summary"][..]));
+        let summary = combined_output(&run(&["queue", "summary"][..]));
         let expected = format!("{} holds none", place.data().display());
         assert!(summary.contains(&expected), "{summary}");
-        let node = said(&run(&["queue"][..]));
+        let node = combined_output(&run(&["queue"][..]));
         assert!(node.contains(&format!("invalid value '{value}'")), "{node}");
     }
 }

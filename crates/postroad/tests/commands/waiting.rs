@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 use serde_json::Value;
 
-use super::said;
+use super::combined_output;
 use crate::list;
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// Two tenants that send from a.example and b.example. Only b has smart hosts of its own.
-fn relay(pool_hosts: &str, own_hosts: &str) -> Place {
-    let place = Place::new(free_port().unwrap());
+fn relay(pool_hosts: &str, own_hosts: &str) -> TestEnv {
+    let place = TestEnv::new(free_port().unwrap());
     let resource = |kind: &str, namespace: &str, spec: String| {
         format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\n\
@@ -37,26 +37,26 @@ fn host(port: u16, more: &str) -> String {
     format!("{{host: 127.0.0.1, port: {port}, tls: Opportunistic, {more}}}")
 }
 
-fn send(place: &Place, tenant: &str, to: &str, count: usize) {
+fn send(place: &TestEnv, tenant: &str, to: &str, count: usize) {
     let (from, server) = (format!("app@{tenant}.example"), place.server().to_string());
     for _ in 0..count {
-        let out = place.ask(&["send", "--from", &from, "--to", to, "--server", &server]);
-        assert!(out.status.success(), "{}", said(&out));
+        let out = place.run(&["send", "--from", &from, "--to", to, "--server", &server]);
+        assert!(out.status.success(), "{}", combined_output(&out));
     }
 }
 
-fn json(place: &Place, arguments: &[&str]) -> Value {
-    let out = place.ask(&[arguments, &["-o", "json"]].concat());
-    assert!(out.status.success(), "{}", said(&out));
+fn json(place: &TestEnv, arguments: &[&str]) -> Value {
+    let out = place.run(&[arguments, &["-o", "json"]].concat());
+    assert!(out.status.success(), "{}", combined_output(&out));
     serde_json::from_slice(&out.stdout).unwrap()
 }
 
 /// Repeats a command until its output has all of these parts.
 #[track_caller]
-fn wait_for(place: &Place, arguments: &[&str], parts: &[&str]) -> String {
+fn wait_for(place: &TestEnv, arguments: &[&str], parts: &[&str]) -> String {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let text = said(&place.ask(arguments));
+        let text = combined_output(&place.run(arguments));
         if parts.iter().all(|part| text.contains(part)) {
             return text;
         }
@@ -66,7 +66,7 @@ fn wait_for(place: &Place, arguments: &[&str], parts: &[&str]) -> String {
 }
 
 #[track_caller]
-fn wait_for_summary(place: &Place, field: &str, count: u64) {
+fn wait_for_summary(place: &TestEnv, field: &str, count: u64) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while json(place, &["queue", "summary"])[field] != count {
         assert!(Instant::now() < deadline, "{field} is never {count}");
@@ -75,7 +75,7 @@ fn wait_for_summary(place: &Place, field: &str, count: u64) {
 }
 
 #[test]
-fn mail_that_waits_for_a_rate_is_listed_as_waiting_and_can_be_taken_back() {
+fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
     let sink = Sink::start();
     let slow = "recipientDomains: [slow.example], limits: {messagesPerHour: 1}";
     let hosts = format!("{}, {}", host(sink.port, slow), host(sink.port, ""));
@@ -97,7 +97,7 @@ fn mail_that_waits_for_a_rate_is_listed_as_waiting_and_can_be_taken_back() {
     let parts = ["limited to 1 message an hour", "Waiting: 8 message(s)"];
     wait_for(&place, &["why", "slow.example"], &parts);
     // The other entry for the same server has no limit.
-    let other = said(&place.ask(&["why", "fast.example"]));
+    let other = combined_output(&place.run(&["why", "fast.example"]));
     assert!(other.contains("Held by: nothing\n"), "{other}");
     assert!(
         other.contains(" 0 message(s) for fast.example\n"),
@@ -131,7 +131,10 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
     let silent_port = silent.local_addr().unwrap().port();
     let place = relay(&host(closed, ""), &host(silent_port, ""));
     let up = place.up(&[]);
-    assert_eq!(said(&place.ask(&["why"])), "no mail is waiting\n");
+    assert_eq!(
+        combined_output(&place.run(&["why"])),
+        "no mail is waiting\n"
+    );
     send(&place, "a", "bob@else.example", 2);
     send(&place, "a", "bob@third.example", 1);
     send(&place, "b", "bob@else.example", 1);
@@ -168,7 +171,7 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
         "{overview}"
     );
 
-    let why_eve = || said(&place.ask(&["why", "Eve@else.example"]));
+    let why_eve = || combined_output(&place.run(&["why", "Eve@else.example"]));
     assert!(!why_eve().contains("Suppressed"));
     // A new queue takes entries only after it has raised its stored format.
     let suppress = |address: &str, tenant: &str| {
@@ -218,8 +221,8 @@ fn a_selection_that_can_match_nothing_gets_a_warning() {
     for command in commands {
         for (tenant, warns) in [("defualt", true), ("default", false)] {
             let arguments: Vec<&str> = command.split(' ').chain(["--tenant", tenant]).collect();
-            let out = place.ask(&arguments);
-            let text = said(&out);
+            let out = place.run(&arguments);
+            let text = combined_output(&out);
             assert!(out.status.success(), "{command}: {text}");
             assert_eq!(text.contains("warning"), warns, "{command}: {text}");
             assert_eq!(
@@ -230,7 +233,7 @@ fn a_selection_that_can_match_nothing_gets_a_warning() {
         }
     }
     // An unset variable must not select all mail.
-    let empty = place.ask(&["queue", "drop", "--tenant", "", "--yes"]);
+    let empty = place.run(&["queue", "drop", "--tenant", "", "--yes"]);
     assert_eq!(empty.status.code(), Some(2));
     assert!(up.stop().success());
 }

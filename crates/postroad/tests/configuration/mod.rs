@@ -3,19 +3,19 @@
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// What takes longer does not come.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     let all = [&output.stdout[..], &output.stderr].concat();
     String::from_utf8_lossy(&all).into_owned()
 }
 
 /// Waits until readiness says so.
-fn until_ready_says(place: &Place, text: &str) -> String {
-    let until = Instant::now() + PATIENCE;
+fn wait_for_readyz(place: &TestEnv, text: &str) -> String {
+    let until = Instant::now() + TIMEOUT;
     loop {
         let ready = place.get("/readyz");
         if ready.contains(text) {
@@ -27,14 +27,14 @@ fn until_ready_says(place: &Place, text: &str) -> String {
 }
 
 #[test]
-fn an_emptied_file_refuses_no_mail_and_is_said() {
+fn emptied_file_is_reported_and_previous_config_stays() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     let up = place.up(&[]);
     let file = place.resources().join("domain.yaml");
     let declared = std::fs::read(&file).unwrap();
     std::fs::write(&file, "").unwrap();
-    let ready = until_ready_says(&place, "the previous configuration is in use");
+    let ready = wait_for_readyz(&place, "the previous configuration is in use");
     assert!(ready.starts_with("HTTP/1.1 200"), "{ready}");
     assert!(ready.contains("domain.yaml is empty"), "{ready}");
     let unusable = |count: u8| {
@@ -47,8 +47,8 @@ fn an_emptied_file_refuses_no_mail_and_is_said() {
     place.send(b"Subject: still taken\n\nhello\n");
     sink.next();
     std::fs::write(&file, declared).unwrap();
-    until_ready_says(&place, "ready\n");
-    let until = Instant::now() + PATIENCE;
+    wait_for_readyz(&place, "ready\n");
+    let until = Instant::now() + TIMEOUT;
     while place.get("/readyz").contains("previous") {
         assert!(Instant::now() < until);
         std::thread::sleep(Duration::from_millis(50));
@@ -58,13 +58,13 @@ fn an_emptied_file_refuses_no_mail_and_is_said() {
 }
 
 #[test]
-fn apply_and_get_say_what_is_so() {
-    let place = Place::new(9);
+fn apply_and_get_report_actual_state() {
+    let place = TestEnv::new(9);
     let up = place.up(&[]);
     let dir = place.resources();
     let dir = dir.to_str().unwrap();
-    let until = Instant::now() + PATIENCE;
-    while said(&place.ask(&["config", "status"]))
+    let until = Instant::now() + TIMEOUT;
+    while combined_output(&place.run(&["config", "status"]))
         .matches("(-f)")
         .count()
         < 2
@@ -75,24 +75,28 @@ fn apply_and_get_say_what_is_so() {
         );
         std::thread::sleep(Duration::from_millis(50));
     }
-    let applied = place.ask(&["apply", "-f", dir]);
-    assert!(applied.status.success(), "{}", said(&applied));
+    let applied = place.run(&["apply", "-f", dir]);
+    assert!(applied.status.success(), "{}", combined_output(&applied));
     for node in ["edge", "delivery"] {
         let warning = format!("{node} node up reads {dir} (-f) and ignores what is applied");
-        assert!(said(&applied).contains(&warning), "{}", said(&applied));
+        assert!(
+            combined_output(&applied).contains(&warning),
+            "{}",
+            combined_output(&applied)
+        );
     }
-    let got = place.ask(&["get", "relaydomains", "D"]);
+    let got = place.run(&["get", "relaydomains", "D"]);
     assert!(
-        said(&got).contains("RelayDomain/default/d"),
+        combined_output(&got).contains("RelayDomain/default/d"),
         "{}",
-        said(&got)
+        combined_output(&got)
     );
-    let got = place.ask(&["get", "NOSUCHKIND"]);
+    let got = place.run(&["get", "NOSUCHKIND"]);
     assert_eq!(got.status.code(), Some(2));
     assert!(
-        said(&got).contains("RelayDomain, RelayCluster, SubmissionAccount"),
+        combined_output(&got).contains("RelayDomain, RelayCluster, SubmissionAccount"),
         "{}",
-        said(&got)
+        combined_output(&got)
     );
 
     // An empty directory is more often an accident than a wish.
@@ -104,26 +108,31 @@ fn apply_and_get_say_what_is_so() {
         "-f",
         empty.path().to_str().unwrap(),
     ];
-    let refused = place.ask(&prune);
-    assert_eq!(refused.status.code(), Some(2), "{}", said(&refused));
-    assert!(
-        said(&refused).contains("removes RelayDomain/default/d"),
+    let refused = place.run(&prune);
+    assert_eq!(
+        refused.status.code(),
+        Some(2),
         "{}",
-        said(&refused)
+        combined_output(&refused)
     );
-    assert!(said(&place.ask(&["get"])).contains("RelayDomain/default/d"));
-    let pruned = place.ask(&[&prune[..], &["--yes"]].concat());
-    assert!(pruned.status.success(), "{}", said(&pruned));
-    assert!(!said(&place.ask(&["get"])).contains("RelayDomain/default/d"));
+    assert!(
+        combined_output(&refused).contains("removes RelayDomain/default/d"),
+        "{}",
+        combined_output(&refused)
+    );
+    assert!(combined_output(&place.run(&["get"])).contains("RelayDomain/default/d"));
+    let pruned = place.run(&[&prune[..], &["--yes"]].concat());
+    assert!(pruned.status.success(), "{}", combined_output(&pruned));
+    assert!(!combined_output(&place.run(&["get"])).contains("RelayDomain/default/d"));
     assert!(up.stop().success());
 }
 
 /// Repeats `config status` until it ends with this code and prints `text`; returns its output.
-fn until_config_status_is(place: &Place, code: i32, text: &str) -> String {
-    let until = Instant::now() + PATIENCE;
+fn wait_for_config_status(place: &TestEnv, code: i32, text: &str) -> String {
+    let until = Instant::now() + TIMEOUT;
     loop {
-        let output = place.ask(&["config", "status"]);
-        let shown = said(&output);
+        let output = place.run(&["config", "status"]);
+        let shown = combined_output(&output);
         let lists_both_nodes = shown.matches("(-f)").count() == 2;
         if output.status.code() == Some(code) && lists_both_nodes && shown.contains(text) {
             return shown;
@@ -135,18 +144,18 @@ fn until_config_status_is(place: &Place, code: i32, text: &str) -> String {
 
 #[test]
 fn both_status_commands_show_a_rejected_directory() {
-    let place = Place::new(9);
+    let place = TestEnv::new(9);
     let _up = place.up(&[]);
-    until_config_status_is(&place, 0, "");
+    wait_for_config_status(&place, 0, "");
     place.declare("broken", "kind: [");
     let cause = "broken.yaml, line 1";
-    let shown = until_config_status_is(&place, 1, cause);
+    let shown = wait_for_config_status(&place, 1, cause);
     assert!(shown.contains("(-f); rejected"), "{shown}");
-    let status = place.ask(&["status"]);
-    let shown = said(&status);
+    let status = place.run(&["status"]);
+    let shown = combined_output(&status);
     assert!(status.status.success(), "{shown}");
     assert!(shown.contains(cause) && !shown.contains(" ok\n"), "{shown}");
-    let json = place.ask(&["status", "-o", "json"]).stdout;
+    let json = place.run(&["status", "-o", "json"]).stdout;
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(
         json["rejected"][0]["text"]
@@ -156,22 +165,22 @@ fn both_status_commands_show_a_rejected_directory() {
     );
 
     // `apply` is not about that directory.
-    let other = Place::new(9);
-    let applied = place.ask(&["apply", "-f", other.resources().to_str().unwrap()]);
-    assert!(applied.status.success(), "{}", said(&applied));
+    let other = TestEnv::new(9);
+    let applied = place.run(&["apply", "-f", other.resources().to_str().unwrap()]);
+    assert!(applied.status.success(), "{}", combined_output(&applied));
 
     std::fs::remove_file(place.resources().join("broken.yaml")).unwrap();
-    until_config_status_is(&place, 0, "");
-    assert!(said(&place.ask(&["status"])).ends_with(" ok\n"));
+    wait_for_config_status(&place, 0, "");
+    assert!(combined_output(&place.run(&["status"])).ends_with(" ok\n"));
 }
 
 #[test]
 fn a_missing_secret_is_reported_by_the_role_that_needs_it() {
-    let place = Place::new(9);
+    let place = TestEnv::new(9);
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                 spec: {egress: {smartHost: {host: smtp.example, auth: {secretName: provider}}}}\n";
     place.declare("pool", pool);
     let _up = place.up(&[]);
-    let shown = until_config_status_is(&place, 1, "delivery node up cannot use");
+    let shown = wait_for_config_status(&place, 1, "delivery node up cannot use");
     assert!(!shown.contains("edge node up cannot use"), "{shown}");
 }

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::world::Place;
-use relay::{PATIENCE, prepare, send, until, words};
+use crate::world::TestEnv;
+use relay::{TIMEOUT, prepare, send, until, words};
 
 const PAGE: &str = include_str!("../../../../docs/did-it-arrive.md");
 const QUESTIONS: [&str; 5] = [
@@ -25,7 +25,7 @@ const QUESTIONS: [&str; 5] = [
 const WAITING: &str = "01MAP9FMHJERDD1QHNJXCXA2XB";
 
 /// The words of each line, with placeholders for what differs between runs.
-fn stable(text: &str) -> Vec<Vec<&str>> {
+fn normalize_output(text: &str) -> Vec<Vec<&str>> {
     fn placeholder(word: &str) -> &str {
         match word.trim_end_matches([',', '.']).as_bytes() {
             id @ [b'0', ..] if id.len() == 26 => "ID",
@@ -40,13 +40,13 @@ fn stable(text: &str) -> Vec<Vec<&str>> {
         .collect()
 }
 
-fn json(place: &Place, command: &str) -> Value {
+fn json(place: &TestEnv, command: &str) -> Value {
     serde_json::from_str(&until(place, &format!("{command} -o json"), |_| true)).unwrap()
 }
 
 #[track_caller]
-fn assert_fails(place: &Place, command: &str, code: i32, reason: &str) {
-    let out = place.ask(&words(command));
+fn assert_fails(place: &TestEnv, command: &str, code: i32, reason: &str) {
+    let out = place.run(&words(command));
     assert_eq!(out.status.code(), Some(code), "{command}: {out:?}");
     assert!(
         String::from_utf8_lossy(&out.stderr).contains(reason),
@@ -55,7 +55,7 @@ fn assert_fails(place: &Place, command: &str, code: i32, reason: &str) {
 }
 
 #[test]
-fn the_five_questions_get_the_answers_on_their_page() {
+fn documented_history_queries_match_their_output() {
     let place = prepare(7);
     let _up = place.up(&[]);
     let bob = send(&place, "bob@example.net", 17);
@@ -74,7 +74,8 @@ fn the_five_questions_get_the_answers_on_their_page() {
             .unwrap();
         println!(
             "$ postroad {command}\n{}",
-            until(&place, command, |text| stable(text) == stable(expected))
+            until(&place, command, |text| normalize_output(text)
+                == normalize_output(expected))
         );
     }
 
@@ -164,17 +165,21 @@ impl Drop for Follower {
 }
 
 #[test]
-fn follow_prints_each_event_once_across_a_restart_and_ends_with_its_reader() {
+fn follow_prints_events_once_and_exits_on_closed_pipe() {
     let place = prepare(7);
     let up = place.up(&[]);
     let first = send(&place, "carol@example.org", 1);
     let mut command = place.command(&words("log --follow --result accepted"));
     let mut follower = Follower(command.stdout(Stdio::piped()).spawn().unwrap());
     let lines = BufReader::new(follower.0.stdout.take().unwrap()).lines();
-    let (tell, printed) = mpsc::channel();
-    std::thread::spawn(move || lines.take(3).try_for_each(|line| tell.send(line.unwrap())));
+    let (sender, printed) = mpsc::channel();
+    std::thread::spawn(move || {
+        lines
+            .take(3)
+            .try_for_each(|line| sender.send(line.unwrap()))
+    });
     let next_is = |id: String| {
-        let line = printed.recv_timeout(PATIENCE).unwrap();
+        let line = printed.recv_timeout(TIMEOUT).unwrap();
         assert!(line.contains(&id), "{id}: {line}");
     };
     next_is(first);
@@ -185,7 +190,7 @@ fn follow_prints_each_event_once_across_a_restart_and_ends_with_its_reader() {
 
     let began = Instant::now();
     while follower.0.try_wait().unwrap().is_none() {
-        assert!(began.elapsed() < PATIENCE, "it outlives its reader");
+        assert!(began.elapsed() < TIMEOUT, "it outlives its reader");
         send(&place, "carol@example.org", 4);
     }
     assert!(follower.0.wait().unwrap().success());

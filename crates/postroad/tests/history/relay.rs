@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::world::Place;
+use crate::world::TestEnv;
 
 /// A relay that is slower than this hangs.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `days` is the retention of the history.
-pub fn prepare(days: u32) -> Place {
+pub fn prepare(days: u32) -> TestEnv {
     let (target, smart_host) = (listen(), listen());
     let inbound = format!("inbound: {{targets: [{{host: 127.0.0.1, port: {target}}}]}}");
     let outbound = "outbound: {networks: [127.0.0.0/8], dkim: {mode: Off}}";
-    let place = Place::new(target);
+    let place = TestEnv::new(target);
     for (kind, name, spec) in [
         (
             "RelayCluster",
@@ -46,7 +46,7 @@ pub fn prepare(days: u32) -> Place {
 }
 
 /// Sends a message with the Message-ID `<order-NUMBER@example.com>`, and returns its queue id.
-pub fn send(place: &Place, to: &str, number: u32) -> String {
+pub fn send(place: &TestEnv, to: &str, number: u32) -> String {
     let line = format!(
         "send --stdin --hostname client.example --server {} --from app@example.com --to {to}",
         place.server()
@@ -65,8 +65,8 @@ pub fn send(place: &Place, to: &str, number: u32) -> String {
         .unwrap()
         .write_all(message.as_bytes())
         .unwrap();
-    let said = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
-    said.split_once("queued as ").expect(&said).1[..26].to_owned()
+    let stdout = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
+    stdout.split_once("queued as ").expect(&stdout).1[..26].to_owned()
 }
 
 pub fn words(line: &str) -> Vec<&str> {
@@ -77,16 +77,16 @@ pub fn words(line: &str) -> Vec<&str> {
 
 /// Repeats a command until it succeeds with the wanted output, and returns that.
 #[track_caller]
-pub fn until(place: &Place, command: &str, is_wanted: impl Fn(&str) -> bool) -> String {
+pub fn until(place: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> String {
     let began = Instant::now();
     loop {
-        let out = place.ask(&words(command));
+        let out = place.run(&words(command));
         let text = String::from_utf8(out.stdout).unwrap();
         if out.status.success() && is_wanted(&text) {
             return text;
         }
         assert!(
-            began.elapsed() < PATIENCE,
+            began.elapsed() < TIMEOUT,
             "{command} printed:\n{text}{}",
             String::from_utf8_lossy(&out.stderr)
         );

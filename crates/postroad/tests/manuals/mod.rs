@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use crate::world::Place;
+use crate::world::TestEnv;
 
 fn stdout(command: &mut Command) -> String {
     let output = command.output().unwrap();
@@ -14,7 +14,7 @@ fn stdout(command: &mut Command) -> String {
 
 #[test]
 fn the_version_names_the_commit() {
-    let text = stdout(&mut Place::new(0).command(&["--version"]));
+    let text = stdout(&mut TestEnv::new(0).command(&["--version"]));
     let version = concat!("postroad ", env!("CARGO_PKG_VERSION"), " (");
     let commit = text.strip_prefix(version).unwrap().strip_suffix(")\n");
     // HEAD may have moved since the build.
@@ -24,7 +24,7 @@ fn the_version_names_the_commit() {
 
 #[test]
 fn bash_completes_a_subcommand() {
-    let place = Place::new(0);
+    let place = TestEnv::new(0);
     let script = place.dir.path().join("completions");
     let text = stdout(&mut place.command(&["completions", "bash"]));
     fs::write(&script, text).unwrap();
@@ -38,7 +38,7 @@ fn bash_completes_a_subcommand() {
 
 #[test]
 fn subcommands_have_man_pages_that_all_users_can_read() {
-    let place = Place::new(0);
+    let place = TestEnv::new(0);
     let directory = place.dir.path().join("man/man1");
     stdout(place.command(&["man-pages"]).arg(&directory));
     let page = directory.join("postroad-queue-list.1");

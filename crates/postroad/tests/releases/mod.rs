@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// Where the stored configuration sends the mail.
 const TARGET: &str = "127.0.0.1:24002";
 
-fn stored(release: u32, name: &str) -> std::path::PathBuf {
+fn fixture_path(release: u32, name: &str) -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(format!("tests/data/release-{release}"))
         .join(name)
@@ -21,12 +21,12 @@ fn stored(release: u32, name: &str) -> std::path::PathBuf {
 
 /// Each message's id with what its sender was told; what had arrived already is left out.
 fn sent(release: u32, name: &str) -> HashMap<String, String> {
-    let got = std::fs::read_to_string(stored(release, "up-stopped.got.txt")).unwrap();
+    let got = std::fs::read_to_string(fixture_path(release, "up-stopped.got.txt")).unwrap();
     let got: HashSet<&str> = got
         .lines()
         .filter_map(|line| line.split(' ').next())
         .collect();
-    let sent = std::fs::read_to_string(stored(release, name)).unwrap();
+    let sent = std::fs::read_to_string(fixture_path(release, name)).unwrap();
     let each = sent.lines().filter_map(|line| line.split_once(' '));
     each.filter(|(id, _)| !got.contains(id))
         .map(|(id, reply)| (id.to_owned(), reply.to_owned()))
@@ -34,7 +34,7 @@ fn sent(release: u32, name: &str) -> HashMap<String, String> {
 }
 
 /// The id of a message whose body is what its sender sent.
-pub fn id_of_whole(message: &[u8]) -> String {
+pub fn verified_message_id(message: &[u8]) -> String {
     let blank = message.windows(4).position(|four| four == b"\r\n\r\n");
     let (head, body) = message.split_at(blank.expect("a header ends") + 4);
     let head = String::from_utf8_lossy(head);
@@ -45,17 +45,17 @@ pub fn id_of_whole(message: &[u8]) -> String {
     let digest = digest(&SHA256, body);
     let digest: String = digest.as_ref()[..8]
         .iter()
-        .map(|octet| format!("{octet:02x}"))
+        .map(|byte| format!("{byte:02x}"))
         .collect();
     assert_eq!(digest, field("X-Digest:"), "{}", field("X-Id:"));
     field("X-Id:")
 }
 
-fn opens_whole(release: u32, name: &str, dir: &str, sink: &Sink) {
-    let place = Place::new(0);
+fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &Sink) {
+    let place = TestEnv::new(0);
     let unpacked = Command::new("tar")
         .arg("-xzf")
-        .arg(stored(release, &format!("{name}.tar.gz")))
+        .arg(fixture_path(release, &format!("{name}.tar.gz")))
         .arg("-C")
         .arg(place.data().parent().unwrap())
         .stderr(Stdio::inherit())
@@ -63,42 +63,42 @@ fn opens_whole(release: u32, name: &str, dir: &str, sink: &Sink) {
     assert!(unpacked.unwrap().success());
     std::fs::rename(place.data().with_file_name(dir), place.data()).unwrap();
 
-    let up = place.up_as_declared();
-    let documents = place.ask(&["get", "-o", "json"]);
+    let up = place.up_without_files();
+    let documents = place.run(&["get", "-o", "json"]);
     let documents: serde_json::Value = serde_json::from_slice(&documents.stdout).unwrap();
     assert_eq!(documents["documents"].as_array().unwrap().len(), 5);
 
     for action in ["release", "retry"] {
-        let done = place.ask(&["queue", action, "--all", "--yes"]);
+        let done = place.run(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");
     }
     let sent = sent(release, &format!("{name}.sent.txt"));
-    let mut owed: HashSet<&String> = HashSet::new();
-    owed.extend(
+    let mut pending: HashSet<&String> = HashSet::new();
+    pending.extend(
         sent.iter()
             .filter(|(_, reply)| *reply == "250")
             .map(|(id, _)| id),
     );
     let mut arrived = HashSet::new();
-    while !owed.is_empty() {
-        let id = id_of_whole(&sink.next());
+    while !pending.is_empty() {
+        let id = verified_message_id(&sink.next());
         assert!(
             sent.contains_key(&id),
             "{id} was never sent, or had arrived before"
         );
-        owed.remove(&id);
+        pending.remove(&id);
         assert!(arrived.insert(id.clone()), "{id} came twice");
     }
     if release == 2 {
-        has_its_account_and_suppressions(&place);
+        assert_account_and_suppressions(&place);
     }
     assert!(up.stop().success());
     // Messages whose senders got no reply may have arrived too. The next directory must not see them.
     while !sink.is_silent_for(Duration::from_millis(200)) {}
 }
 
-fn has_its_account_and_suppressions(place: &Place) {
-    let list = place.ask(&["suppress", "list", "-o", "json"]);
+fn assert_account_and_suppressions(place: &TestEnv) {
+    let list = place.run(&["suppress", "list", "-o", "json"]);
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
     let entries = list["entries"].as_array().unwrap().iter();
     let addresses: Vec<_> = entries.map(|entry| entry["address"].clone()).collect();
@@ -107,7 +107,7 @@ fn has_its_account_and_suppressions(place: &Place) {
         ["gone1@else.test", "gone2@else.test", "gone3@else.test"]
     );
 
-    let password = std::fs::read_to_string(stored(2, "password.txt")).unwrap();
+    let password = std::fs::read_to_string(fixture_path(2, "password.txt")).unwrap();
     // The recipient's domain is paused or unknown, so this message never reaches the sink.
     let sent = place
         .command(&["send", "--server", &place.server().to_string()])
@@ -121,10 +121,10 @@ fn has_its_account_and_suppressions(place: &Place) {
 
 /// One test for all directories, because they send to the same port.
 #[test]
-fn what_each_release_stored_opens_whole() {
+fn data_of_each_release_opens_without_loss() {
     let sink = Sink::on(TcpListener::bind(TARGET).unwrap());
     for release in [1, 2] {
-        opens_whole(release, "up-stopped", "d1", &sink);
-        opens_whole(release, "up-killed", "d2", &sink);
+        assert_opens_without_loss(release, "up-stopped", "d1", &sink);
+        assert_opens_without_loss(release, "up-killed", "d2", &sink);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 /// What a relay that is slower than this does, it does not do.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How the server behaves.
 #[derive(Clone, Copy, Default)]
@@ -14,12 +14,12 @@ pub struct Behaviour {
     /// Offers 8BITMIME.
     pub eight_bit: bool,
     /// Refuses every recipient with these words.
-    pub refuses: Option<&'static str>,
+    pub reject_with: Option<&'static str>,
 }
 
 /// One attempt to give it a message.
 #[derive(Debug, Default)]
-pub struct Heard {
+pub struct RecordedAttempt {
     /// What the client called itself.
     pub hello: String,
     /// The whole command.
@@ -30,47 +30,51 @@ pub struct Heard {
     pub content: String,
 }
 
-pub struct Hop {
+pub struct MockHop {
     pub port: u16,
-    heard: Receiver<Heard>,
+    recorded: Receiver<RecordedAttempt>,
 }
 
-impl Hop {
-    pub fn start(behaviour: Behaviour) -> Hop {
+impl MockHop {
+    pub fn start(behaviour: Behaviour) -> MockHop {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (tell, heard) = channel();
+        let (sender, recorded) = channel();
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                let tell = tell.clone();
+                let sender = sender.clone();
                 // A client that goes away ends only its own thread.
-                std::thread::spawn(move || converse(socket, behaviour, &tell));
+                std::thread::spawn(move || serve_session(socket, behaviour, &sender));
             }
         });
-        Hop { port, heard }
+        MockHop { port, recorded }
     }
 
-    pub fn next(&self) -> Heard {
-        let heard = self.heard.recv_timeout(PATIENCE);
-        heard.expect("the relay comes with a message")
+    pub fn next(&self) -> RecordedAttempt {
+        let recorded = self.recorded.recv_timeout(TIMEOUT);
+        recorded.expect("the relay comes with a message")
     }
 
     pub fn is_silent_for(&self, time: Duration) -> bool {
-        self.heard.recv_timeout(time).is_err()
+        self.recorded.recv_timeout(time).is_err()
     }
 }
 
-fn converse(socket: TcpStream, behaviour: Behaviour, tell: &Sender<Heard>) -> Option<()> {
+fn serve_session(
+    socket: TcpStream,
+    behaviour: Behaviour,
+    sender: &Sender<RecordedAttempt>,
+) -> Option<()> {
     let mut out = socket.try_clone().ok()?;
     let mut lines = BufReader::new(socket);
     let mut say = |text: &str| out.write_all(format!("{text}\r\n").as_bytes()).ok();
-    let mut heard = Heard::default();
+    let mut recorded = RecordedAttempt::default();
     say("220 next.example")?;
     loop {
         let line = line(&mut lines)?;
         match line.split(' ').next()? {
             "EHLO" => {
-                heard.hello = line[5..].to_owned();
+                recorded.hello = line[5..].to_owned();
                 say("250-next.example")?;
                 if behaviour.eight_bit {
                     say("250-8BITMIME")?;
@@ -78,22 +82,22 @@ fn converse(socket: TcpStream, behaviour: Behaviour, tell: &Sender<Heard>) -> Op
                 say("250 PIPELINING")?;
             }
             "MAIL" => {
-                heard.mail = line;
+                recorded.mail = line;
                 say("250 ok")?;
             }
-            "RCPT" => match behaviour.refuses {
+            "RCPT" => match behaviour.reject_with {
                 Some(text) => {
-                    let hello = heard.hello.clone();
-                    tell.send(std::mem::take(&mut heard)).ok()?;
-                    heard.hello = hello;
+                    let hello = recorded.hello.clone();
+                    sender.send(std::mem::take(&mut recorded)).ok()?;
+                    recorded.hello = hello;
                     say(text)?;
                 }
                 None => {
-                    heard.rcpt = line;
+                    recorded.rcpt = line;
                     say("250 ok")?;
                 }
             },
-            "DATA" if behaviour.refuses.is_some() => say("503 no recipient")?,
+            "DATA" if behaviour.reject_with.is_some() => say("503 no recipient")?,
             "DATA" => {
                 say("354 go on")?;
                 loop {
@@ -101,12 +105,12 @@ fn converse(socket: TcpStream, behaviour: Behaviour, tell: &Sender<Heard>) -> Op
                     if line == "." {
                         break;
                     }
-                    heard.content += line.strip_prefix('.').unwrap_or(&line);
-                    heard.content += "\r\n";
+                    recorded.content += line.strip_prefix('.').unwrap_or(&line);
+                    recorded.content += "\r\n";
                 }
-                let hello = heard.hello.clone();
-                tell.send(std::mem::take(&mut heard)).ok()?;
-                heard.hello = hello;
+                let hello = recorded.hello.clone();
+                sender.send(std::mem::take(&mut recorded)).ok()?;
+                recorded.hello = hello;
                 say("250 taken")?;
             }
             "QUIT" => return say("221 bye"),

@@ -9,9 +9,9 @@ use events::{Filter, Kind};
 use proto::client::ClientConfig;
 use proto::{NodeTls, QueueClient};
 
-use super::hop::{Behaviour, Hop, line};
+use super::hop::{Behaviour, MockHop, line};
 use super::{PLAIN, REFUSES, submit};
-use crate::world::{Place, Up};
+use crate::world::{TestEnv, Up};
 
 const SENDER: &str = "ann@shop.example";
 const BOB: &str = "bob@example.com";
@@ -20,18 +20,18 @@ const ORIGINAL: &str = "From: ann@shop.example\r\nSubject: order\r\n\r\nHello";
 const AWAY: &str = "Auto-Submitted: auto-replied\r\n\r\nI am away.";
 
 struct Relay {
-    place: Place,
+    place: TestEnv,
     /// The server of example.com.
-    remote: Hop,
+    remote: MockHop,
     /// The server of shop.example.
-    home: Hop,
+    home: MockHop,
 }
 
 impl Relay {
     /// Also gives the signed return path of a message to Bob.
     fn start(home: Behaviour) -> (Relay, Up, String) {
-        let (remote, home) = (Hop::start(PLAIN), Hop::start(home));
-        let place = Place::new(remote.port);
+        let (remote, home) = (MockHop::start(PLAIN), MockHop::start(home));
+        let place = TestEnv::new(remote.port);
         let outbound = "{networks: [127.0.0.0/8], returnPath: {domain: bounces.shop.example}}";
         let shop = super::domain("shop.example", &home);
         place.declare(
@@ -65,12 +65,12 @@ impl Relay {
     /// Sends to Bob, and gives the return path that his server sees.
     fn send(&self, from: &str) -> String {
         submit(&self.place, from, BOB, ORIGINAL);
-        let heard = self.remote.next();
-        heard.mail.split(['<', '>']).nth(1).unwrap().to_owned()
+        let attempt = self.remote.next();
+        attempt.mail.split(['<', '>']).nth(1).unwrap().to_owned()
     }
 
     /// Brings a message without a right to relay. A report about it would reach `remote`.
-    fn bring(&self, to: &str, content: &str) {
+    fn submit_external(&self, to: &str, content: &str) {
         submit(&self.place, "victim@example.com", to, content);
     }
 
@@ -92,15 +92,15 @@ impl Relay {
     }
 
     fn expect_forwarded(&self, to: &str, content: &str) {
-        self.bring(to, content);
-        let heard = self.home.next();
-        assert!(heard.mail.starts_with("MAIL FROM:<>"), "{heard:?}");
-        assert_eq!(heard.rcpt, format!("RCPT TO:<{SENDER}>"));
+        self.submit_external(to, content);
+        let attempt = self.home.next();
+        assert!(attempt.mail.starts_with("MAIL FROM:<>"), "{attempt:?}");
+        assert_eq!(attempt.rcpt, format!("RCPT TO:<{SENDER}>"));
         assert!(
-            heard
+            attempt
                 .content
                 .contains(content.split_once("\r\n\r\n").unwrap().1),
-            "{heard:?}"
+            "{attempt:?}"
         );
     }
 
@@ -136,7 +136,7 @@ impl Relay {
     }
 
     fn is_bob_suppressed(&self) -> bool {
-        let out = self.place.ask(&["suppress", "list", "-o", "json"]);
+        let out = self.place.run(&["suppress", "list", "-o", "json"]);
         assert!(out.status.success(), "{out:?}");
         String::from_utf8_lossy(&out.stdout).contains(BOB)
     }
@@ -174,7 +174,7 @@ fn complaint(path: &str) -> String {
 }
 
 #[test]
-fn reports_become_events_once_and_the_sender_hears_of_bounces() {
+fn feedback_is_recorded_once_and_bounces_are_forwarded() {
     let (relay, _up, path) = Relay::start(PLAIN);
     assert_eq!(relay.send("other@example.com"), "other@example.com");
     relay.expect_forwarded(&path.to_uppercase(), &bounce(BOB));
@@ -184,17 +184,17 @@ fn reports_become_events_once_and_the_sender_hears_of_bounces() {
     relay.expect_forwarded(LOOP, &complaint(&path).replace("xxx@", "stranger@"));
     assert!(!relay.is_bob_suppressed());
 
-    relay.bring(LOOP, &complaint(&path));
+    relay.submit_external(LOOP, &complaint(&path));
     relay.expect_count("recorded", 2);
     assert!(relay.is_bob_suppressed());
     assert!(
         relay
             .place
-            .ask(&["suppress", "remove", BOB])
+            .run(&["suppress", "remove", BOB])
             .status
             .success()
     );
-    relay.bring(&path, &complaint(&path));
+    relay.submit_external(&path, &complaint(&path));
     relay.expect_count("repeated", 2);
     assert!(!relay.is_bob_suppressed());
 
@@ -212,14 +212,14 @@ fn reports_become_events_once_and_the_sender_hears_of_bounces() {
 fn free_text_and_a_complaint_with_redacted_addresses_become_events() {
     let (relay, _up, _) = Relay::start(PLAIN);
     submit(&relay.place, SENDER, BOB, ORIGINAL);
-    let heard = relay.remote.next();
-    let path = heard.mail.split(['<', '>']).nth(1).unwrap();
+    let attempt = relay.remote.next();
+    let path = attempt.mail.split(['<', '>']).nth(1).unwrap();
     let text = format!("From: MAILER-DAEMON@example.com\r\n\r\n<{BOB}>: 552 Mailbox full");
     relay.expect_forwarded(path, &text);
 
-    let header = heard.content.split("\r\n\r\n").next().unwrap();
+    let header = attempt.content.split("\r\n\r\n").next().unwrap();
     let redacted = header.replace('@', "(at)");
-    relay.bring(LOOP, &complaint("redacted").replace(ORIGINAL, &redacted));
+    relay.submit_external(LOOP, &complaint("redacted").replace(ORIGINAL, &redacted));
     relay.expect_count("recorded", 2);
     assert!(relay.is_bob_suppressed());
 }
@@ -239,7 +239,7 @@ fn a_complaint_does_not_suppress_a_redirected_recipient() {
         submit(&relay.place, SENDER, BOB, ORIGINAL);
         relay.remote.next().rcpt.contains("<qa@example.com>")
     });
-    relay.bring(LOOP, &complaint(&path));
+    relay.submit_external(LOOP, &complaint(&path));
     relay.expect_count("recorded", 1);
     assert!(!relay.is_bob_suppressed());
 }
@@ -256,14 +256,14 @@ fn a_return_path_domain_makes_no_open_relay_and_no_backscatter() {
     assert_eq!(relay.codes(&[BOB, &path]), "250 452");
 
     let forged = format!("pr1-{}@bounces.shop.example", "a".repeat(56));
-    relay.bring(&forged, &bounce(BOB));
-    relay.bring(LOOP, &complaint(&forged));
-    relay.bring(LOOP, AWAY);
+    relay.submit_external(&forged, &bounce(BOB));
+    relay.submit_external(LOOP, &complaint(&forged));
+    relay.submit_external(LOOP, AWAY);
     relay.expect_count("forged", 2);
     relay.expect_count("no_complaint", 1);
     assert!(relay.home.is_silent_for(Duration::ZERO));
 
-    relay.bring(&path, AWAY);
+    relay.submit_external(&path, AWAY);
     eventually("the refusal", || !relay.events(&[Kind::Bounced]).is_empty());
     assert!(relay.remote.is_silent_for(Duration::from_secs(1)));
 }
@@ -278,7 +278,7 @@ fn a_bounce_reaches_the_sender_after_a_restart_without_history() {
     let _up = relay.place.up(&[]);
     eventually("the edge", || relay.codes(&[LOOP]) == "250");
     relay.expect_forwarded(&path, &bounce(BOB));
-    relay.bring(&path, &bounce(BOB).replace(SENDER, "eve@shop.example"));
+    relay.submit_external(&path, &bounce(BOB).replace(SENDER, "eve@shop.example"));
     relay.expect_count("sender_unknown", 1);
     assert_eq!(relay.send(SENDER), SENDER);
 }

@@ -3,25 +3,25 @@
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
 
-use crate::world::Place;
+use crate::world::TestEnv;
 
 mod gathered;
 mod hop;
 mod late;
 
-use hop::{Behaviour, Hop, line};
+use hop::{Behaviour, MockHop, line};
 
 const PLAIN: Behaviour = Behaviour {
     eight_bit: false,
-    refuses: None,
+    reject_with: None,
 };
 const REFUSES: Behaviour = Behaviour {
     eight_bit: true,
-    refuses: Some("550 5.1.1 kein Postfach für diesen Namen"),
+    reject_with: Some("550 5.1.1 kein Postfach für diesen Namen"),
 };
 
 /// Mail to `domain` goes to this server.
-fn domain(domain: &str, hop: &Hop) -> String {
+fn domain(domain: &str, hop: &MockHop) -> String {
     let (name, port) = (domain.replace('.', "-"), hop.port);
     format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
@@ -30,7 +30,7 @@ fn domain(domain: &str, hop: &Hop) -> String {
 }
 
 /// Hands in a message, and gives the greeting and the id under which it is queued.
-fn submit(place: &Place, from: &str, to: &str, content: &str) -> (String, String) {
+fn submit(place: &TestEnv, from: &str, to: &str, content: &str) -> (String, String) {
     let mut socket = TcpStream::connect(place.server()).unwrap();
     let mut lines = BufReader::new(socket.try_clone().unwrap());
     let mut reply = || loop {
@@ -42,16 +42,18 @@ fn submit(place: &Place, from: &str, to: &str, content: &str) -> (String, String
     let greeting = reply();
     let mut last = String::new();
     let content = format!("{content}\r\n.");
-    for said in [
+    for command in [
         "EHLO client.example",
         &format!("MAIL FROM:<{from}> BODY=8BITMIME"),
         &format!("RCPT TO:<{to}>"),
         "DATA",
         &content,
     ] {
-        socket.write_all(format!("{said}\r\n").as_bytes()).unwrap();
+        socket
+            .write_all(format!("{command}\r\n").as_bytes())
+            .unwrap();
         last = reply();
-        assert!(last.starts_with(['2', '3']), "{said}: {last}");
+        assert!(last.starts_with(['2', '3']), "{command}: {last}");
     }
     let id = last.split(' ').find(|word| word.len() == 26);
     (greeting, id.unwrap_or_default().to_owned())
@@ -64,26 +66,26 @@ const POOLS: &str = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmeta
 
 /// They were read and not used, and next hops refused the container's name for good.
 #[test]
-fn names_of_pools_count_in_a_directory_too() {
-    let hop = Hop::start(PLAIN);
-    let place = Place::new(hop.port);
+fn pool_hostnames_from_files_are_used() {
+    let hop = MockHop::start(PLAIN);
+    let place = TestEnv::new(hop.port);
     place.declare("pools", POOLS);
     for flag in ["15b0717dc4c2", "relay.example"] {
         let up = place.up(&["--hostname", flag]);
         let (greeting, _) = submit(&place, "a@else.example", "b@example.com", "Subject: x\r\n");
         assert!(greeting.starts_with("220 smtp.shop.example "), "{greeting}");
-        let heard = hop.next();
-        assert_eq!(heard.hello, "mail.shop.example");
+        let attempt = hop.next();
+        assert_eq!(attempt.hello, "mail.shop.example");
         let by = "\tby smtp.shop.example with ESMTP";
-        assert!(heard.content.contains(by), "{}", heard.content);
+        assert!(attempt.content.contains(by), "{}", attempt.content);
         up.stop();
     }
 }
 
 #[test]
 fn a_cluster_has_one_name_for_greeting_hello_and_reports() {
-    let (refuses, sender) = (Hop::start(REFUSES), Hop::start(PLAIN));
-    let place = Place::new(refuses.port);
+    let (refuses, sender) = (MockHop::start(REFUSES), MockHop::start(PLAIN));
+    let place = TestEnv::new(refuses.port);
     place.declare("sender", &domain("shop.example", &sender));
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\n\
                    spec: {hostname: ' Post.Bücher.example. '}\n";
@@ -105,9 +107,9 @@ fn a_cluster_has_one_name_for_greeting_hello_and_reports() {
 
 /// The report quoted an umlaut, so it wanted 8BITMIME, and nobody ever learned that the message was refused.
 #[test]
-fn a_report_reaches_a_host_without_8bitmime_whatever_it_quotes() {
-    let (refuses, sender) = (Hop::start(REFUSES), Hop::start(PLAIN));
-    let place = Place::new(refuses.port);
+fn bounce_never_requires_8bitmime() {
+    let (refuses, sender) = (MockHop::start(REFUSES), MockHop::start(PLAIN));
+    let place = TestEnv::new(refuses.port);
     place.declare("sender", &domain("shop.example", &sender));
     let _up = place.up(&["--hostname", "15b0717dc4c2"]);
     let content = format!("Subject: Grüße {}\r\nX: \u{1F4EC}\r\n", "ü".repeat(400));
@@ -130,9 +132,9 @@ fn a_report_reaches_a_host_without_8bitmime_whatever_it_quotes() {
 }
 
 #[test]
-fn a_lost_report_is_a_warning_with_both_ids() {
-    let (refuses, sender) = (Hop::start(REFUSES), Hop::start(REFUSES));
-    let place = Place::new(refuses.port);
+fn undeliverable_bounce_logs_warning_with_both_ids() {
+    let (refuses, sender) = (MockHop::start(REFUSES), MockHop::start(REFUSES));
+    let place = TestEnv::new(refuses.port);
     place.declare("sender", &domain("shop.example", &sender));
     let _up = place.up(&[]);
     let (_, id) = submit(&place, "a@shop.example", "b@example.com", "Subject: x\r\n");
@@ -166,16 +168,16 @@ fn a_lost_report_is_a_warning_with_both_ids() {
 
 /// The relay took the mail, and told senders who had sent nothing that there was nobody.
 #[test]
-fn who_the_target_does_not_know_is_refused_at_once() {
-    let hop = Hop::start(REFUSES);
-    let place = Place::new(hop.port);
+fn call_forward_rejects_unknown_recipient() {
+    let hop = MockHop::start(REFUSES);
+    let place = TestEnv::new(hop.port);
     let asks = "inbound: {recipients: {mode: CallForward}, ";
     let declared = domain("shop.example", &hop).replace("inbound: {", asks);
     place.declare("asks", &declared);
     let _up = place.up(&[]);
     let server = place.server().to_string();
     let (from, to) = ("forged@else.example", "eve@shop.example");
-    let sent = place.ask(&["send", "--server", &server, "--from", from, "--to", to]);
+    let sent = place.run(&["send", "--server", &server, "--from", from, "--to", to]);
     let said = [sent.stdout, sent.stderr].concat();
     let said = String::from_utf8_lossy(&said);
     let refused = "550 5.1.1 <eve@shop.example>: kein Postfach f r diesen Namen";

@@ -3,12 +3,12 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// The body of a key that was made for this test.
 const KEY: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
 /// So many characters of a key in a row are a part of it, and no chance.
-const RUN: usize = 8;
+const LEAK_LENGTH: usize = 8;
 
 /// All files and directories below, with the directory itself.
 fn tree(dir: &Path) -> Vec<PathBuf> {
@@ -23,23 +23,23 @@ fn tree(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// What others may do something with.
-fn open(dir: &Path) -> Vec<PathBuf> {
+fn non_private_paths(dir: &Path) -> Vec<PathBuf> {
     let is_open =
         |path: &PathBuf| std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o077 != 0);
     tree(dir).into_iter().filter(is_open).collect()
 }
 
 #[test]
-fn the_data_directory_is_its_owners_alone_whatever_the_umask() {
+fn data_directory_is_private_regardless_of_umask() {
     // Inherited by the programs that this test starts.
     rustix::process::umask(rustix::fs::Mode::empty());
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     let up = place.up(&[]);
     place.send(b"Subject: x\n\nbody\n");
     sink.next();
     assert!(tree(&place.data()).len() > 20);
-    assert_eq!(open(&place.data()), [] as [PathBuf; 0]);
+    assert_eq!(non_private_paths(&place.data()), [] as [PathBuf; 0]);
     assert!(up.stop().success());
 
     // As an earlier version left it.
@@ -48,11 +48,11 @@ fn the_data_directory_is_its_owners_alone_whatever_the_umask() {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     }
     let up = place.up(&[]);
-    assert_eq!(open(&place.data()), [] as [PathBuf; 0]);
+    assert_eq!(non_private_paths(&place.data()), [] as [PathBuf; 0]);
     assert!(up.stop().success());
 
     let out = place.dir.path().join("pki");
-    let made = place.ask(&[
+    let made = place.run(&[
         "pki",
         "init",
         "--cluster",
@@ -61,12 +61,12 @@ fn the_data_directory_is_its_owners_alone_whatever_the_umask() {
         out.to_str().unwrap(),
     ]);
     assert!(made.status.success(), "{made:?}");
-    assert_eq!((tree(&out).len(), open(&out)), (3, vec![]));
+    assert_eq!((tree(&out).len(), non_private_paths(&out)), (3, vec![]));
 }
 
 #[test]
-fn a_key_is_used_or_refused_by_its_files_name_and_no_part_of_it_is_written() {
-    let place = Place::new(Sink::start().port);
+fn key_errors_name_the_file_and_never_leak_the_key() {
+    let place = TestEnv::new(Sink::start().port);
     let _up = place.up(&[]);
     let dir = place.dir.path().join("keys");
     std::fs::create_dir_all(dir.join("secrets/s")).unwrap();
@@ -78,10 +78,10 @@ fn a_key_is_used_or_refused_by_its_files_name_and_no_part_of_it_is_written() {
         std::fs::write(dir.join("shop.yaml"), domain).unwrap();
     };
     let file = dir.join("secrets/s/private.key");
-    let said = || {
+    let output = || {
         ["apply", "check"].map(|command| {
-            let out = place.ask(&[command, "-f", dir.to_str().unwrap()]);
-            without_key(command, &[out.stdout, out.stderr].concat())
+            let out = place.run(&[command, "-f", dir.to_str().unwrap()]);
+            assert_no_key_leak(command, &[out.stdout, out.stderr].concat())
         })
     };
     declare("[{selector: s1, secretName: s}]");
@@ -99,7 +99,7 @@ fn a_key_is_used_or_refused_by_its_files_name_and_no_part_of_it_is_written() {
         (String::new(), Some("is empty")),
     ] {
         std::fs::write(&file, text).unwrap();
-        let [apply, _] = said();
+        let [apply, _] = output();
         match fault {
             None => assert!(!apply.contains("private.key"), "{apply}"),
             Some(fault) => assert!(
@@ -116,7 +116,7 @@ fn a_key_is_used_or_refused_by_its_files_name_and_no_part_of_it_is_written() {
         format!("[{{{KEY}: s}}]"),
     ] {
         declare(&keys);
-        said();
+        output();
     }
     // On the command line.
     for arguments in [
@@ -128,18 +128,18 @@ fn a_key_is_used_or_refused_by_its_files_name_and_no_part_of_it_is_written() {
         &["up", "--tls", KEY],
         &["queue", "show", KEY],
     ] {
-        let out = place.ask(arguments);
+        let out = place.run(arguments);
         assert!(!out.status.success(), "{arguments:?}");
-        without_key(arguments[0], &[out.stdout, out.stderr].concat());
+        assert_no_key_leak(arguments[0], &[out.stdout, out.stderr].concat());
     }
 }
 
 /// What a command said, which has no part of the key.
-fn without_key(command: &str, said: &[u8]) -> String {
-    let said = String::from_utf8_lossy(said).into_owned();
-    for run in KEY.as_bytes().windows(RUN) {
+fn assert_no_key_leak(command: &str, output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(output).into_owned();
+    for run in KEY.as_bytes().windows(LEAK_LENGTH) {
         let run = std::str::from_utf8(run).unwrap();
-        assert!(!said.contains(run), "{command} says {run} in {said}");
+        assert!(!output.contains(run), "{command} says {run} in {output}");
     }
-    said
+    output
 }

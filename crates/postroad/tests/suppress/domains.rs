@@ -7,7 +7,7 @@ use super::relay::{Relay, SENDER, eventually};
 
 /// What a command that must succeed writes to standard error.
 fn warnings(relay: &Relay, command: &str) -> String {
-    let out = relay.place.ask(&command.split(' ').collect::<Vec<_>>());
+    let out = relay.place.run(&command.split(' ').collect::<Vec<_>>());
     assert!(out.status.success(), "{command}: {out:?}");
     String::from_utf8(out.stderr).unwrap()
 }
@@ -18,7 +18,7 @@ fn a_domain_is_suppressed_listed_exported_and_removed() {
     let _up = relay.up();
     assert_eq!(warnings(&relay, "suppress add *@[127.0.0.1]"), "");
     relay.send(SENDER, "Bob@[127.0.0.1]");
-    let report = relay.report();
+    let report = relay.next_bounce();
     assert!(
         report.contains("domain is on the suppression list"),
         "{report}"
@@ -26,17 +26,20 @@ fn a_domain_is_suppressed_listed_exported_and_removed() {
     for query in ["bob@[127.0.0.1]", "*@[127.0.0.1]", "bob@[127.0.0.1] -A"] {
         assert_eq!(relay.list(query)[0]["address"], "*@[127.0.0.1]", "{query}");
     }
-    let said = warnings(&relay, "suppress remove bob@[127.0.0.1]");
-    assert!(said.contains("still suppressed by the entry '*@"), "{said}");
+    let stderr = warnings(&relay, "suppress remove bob@[127.0.0.1]");
+    assert!(
+        stderr.contains("still suppressed by the entry '*@"),
+        "{stderr}"
+    );
 
     let file = relay.file(&relay.run("suppress export"));
     relay.run("suppress remove *@[127.0.0.1]");
     relay.send(SENDER, "bob@[127.0.0.1]");
     assert_eq!(relay.receive().0, "bob@[127.0.0.1]");
-    let said = warnings(&relay, &format!("suppress import {file}"));
-    assert!(said.contains("whole domains: *@[127.0.0.1]"), "{said}");
+    let stderr = warnings(&relay, &format!("suppress import {file}"));
+    assert!(stderr.contains("whole domains: *@[127.0.0.1]"), "{stderr}");
     relay.send(SENDER, "eve@[127.0.0.1]");
-    assert!(relay.report().contains("suppression list"));
+    assert!(relay.next_bounce().contains("suppression list"));
 
     relay.run("suppress add *@Bücher.example");
     assert_eq!(relay.list("bob@xn--bcher-kva.example").len(), 1);
@@ -56,12 +59,12 @@ fn a_command_that_can_match_nothing_warns() {
         ("add a@else.example --tenant defualt", typo),
         ("add no-reply*@else.example", "the only wildcard is"),
     ] {
-        let said = warnings(&relay, &format!("suppress {command}"));
-        assert!(said.contains(expected), "{command}: {said}");
+        let stderr = warnings(&relay, &format!("suppress {command}"));
+        assert!(stderr.contains(expected), "{command}: {stderr}");
     }
     assert_eq!(warnings(&relay, "suppress add a@else.example"), "");
     for pattern in ["@else.example", "else.example", "*@*.else.example", "*"] {
-        let out = relay.place.ask(&["suppress", "add", pattern]);
+        let out = relay.place.run(&["suppress", "add", pattern]);
         assert_eq!(out.status.code(), Some(2), "{pattern}: {out:?}");
     }
 }

@@ -27,7 +27,7 @@ fn a_suppressed_recipient_is_reported_and_the_others_get_the_message() {
         relay.send(SENDER, "BOB@[127.0.0.1],eve@[127.0.0.1]");
         assert_eq!(relay.receive().0, "eve@[127.0.0.1]");
         // The report arrives although the sender is on the list.
-        let report = relay.report();
+        let report = relay.next_bounce();
         assert!(
             report.contains("suppression list because the recipient unsubscribed"),
             "{report}"
@@ -44,14 +44,14 @@ fn a_suppressed_recipient_is_reported_and_the_others_get_the_message() {
 
     // One report covers both failures.
     relay.send(SENDER, "bob@[127.0.0.1],gone@[127.0.0.1]");
-    let report = relay.report();
+    let report = relay.next_bounce();
     assert!(
         report.contains("unsubscribed") && report.contains("no such user"),
         "{report}"
     );
 
     relay.send("stranger@else.example", SENDER);
-    assert!(relay.report().contains("stranger@else.example"));
+    assert!(relay.next_bounce().contains("stranger@else.example"));
     assert!(
         relay
             .run("suppress remove bob@[127.0.0.1]")
@@ -76,7 +76,7 @@ fn yesterday(kind: Kind, recipient: &str) -> Event {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_on_a_second_day_suppresses_except_at_an_inbound_domain() {
+async fn second_day_bounce_suppresses_except_for_inbound_domains() {
     let relay = Relay::prepare();
     let _up = relay.up();
     let (queue, settings) = (relay.client(), SuppressionSettings::default());
@@ -86,7 +86,7 @@ async fn a_refusal_on_a_second_day_suppresses_except_at_an_inbound_domain() {
             record_feedback(&queue, &first, settings).await.unwrap();
         }
         relay.send(SENDER, address);
-        assert!(relay.report().contains("no such user"));
+        assert!(relay.next_bounce().contains("no such user"));
     }
     eventually(|| !relay.list("gone@[127.0.0.1]").is_empty());
     let entries = relay.list("--cause bounce");
@@ -99,7 +99,7 @@ async fn a_refusal_on_a_second_day_suppresses_except_at_an_inbound_domain() {
         "bounced (event {})",
         entries[0]["event_id"].as_str().unwrap()
     );
-    assert!(relay.report().contains(&cause));
+    assert!(relay.next_bounce().contains(&cause));
 
     let complaint = yesterday(Kind::Complained, "Zoe@Bücher.example");
     record_feedback(&queue, &complaint, settings).await.unwrap();
@@ -143,7 +143,7 @@ async fn without_a_leader_only_listed_recipients_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lookup_outlasts_a_call_that_gets_no_answer() {
+async fn lookup_survives_an_unanswered_call() {
     let relay = Relay::prepare();
     let up = relay.up();
     relay.run("suppress add bob@else.example");
@@ -202,15 +202,15 @@ fn the_manual_runs_and_an_import_never_shortens_an_entry() {
     );
 
     let file = relay.file("email;until\neva@else.example;2099-01-01\nnew@else.example\nold@else.example;2020-01-01\nbob\n");
-    let refused = relay.place.ask(&["suppress", "import", &file]);
+    let refused = relay.place.run(&["suppress", "import", &file]);
     assert_eq!(refused.status.code(), Some(1));
     assert!(
         String::from_utf8_lossy(&refused.stderr).contains("line 5"),
         "{refused:?}"
     );
-    let said = relay.run(&format!("suppress import {file} --skip-invalid"));
+    let stdout = relay.run(&format!("suppress import {file} --skip-invalid"));
     assert_eq!(
-        said,
+        stdout,
         "1 imported, 1 already on the list, 1 expired, 1 invalid\n"
     );
 }
@@ -219,10 +219,10 @@ fn the_manual_runs_and_an_import_never_shortens_an_entry() {
 fn a_dry_run_needs_no_queue() {
     let relay = Relay::prepare();
     let file = relay.file("Bob@Bücher.example, COMPLAINT");
-    let said = relay.run(&format!("suppress import --dry-run {file}"));
+    let stdout = relay.run(&format!("suppress import --dry-run {file}"));
     assert!(
-        said.contains(r#""default","bob@xn--bcher-kva.example","complaint""#),
-        "{said}"
+        stdout.contains(r#""default","bob@xn--bcher-kva.example","complaint""#),
+        "{stdout}"
     );
 }
 
@@ -289,7 +289,7 @@ async fn a_million_entries() {
     let _up = relay.restart();
     relay.send(SENDER, "user999999@[127.0.0.1],eve@[127.0.0.1]");
     assert_eq!(relay.receive().0, "eve@[127.0.0.1]");
-    assert!(relay.report().contains("suppression list"));
+    assert!(relay.next_bounce().contains("suppression list"));
     println!(
         "from a restart to delivery and report: {:?}",
         start.elapsed()

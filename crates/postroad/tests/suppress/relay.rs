@@ -9,10 +9,10 @@ use proto::client::ClientConfig;
 use proto::{NodeTls, QueueClient};
 use serde_json::Value;
 
-use crate::world::{Place, Up};
+use crate::world::{TestEnv, Up};
 
 /// A relay that is slower than this hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const SENDER: &str = "app@example.com";
 
@@ -20,7 +20,7 @@ pub const SENDER: &str = "app@example.com";
 type Received = (String, String);
 
 pub struct Relay {
-    pub place: Place,
+    pub place: TestEnv,
     port: u16,
     received: mpsc::Receiver<Received>,
 }
@@ -29,14 +29,14 @@ impl Relay {
     pub fn prepare() -> Relay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (tell, received) = mpsc::channel();
+        let (sender, received) = mpsc::channel();
         std::thread::spawn(move || {
             for socket in listener.incoming().map_while(Result::ok) {
-                let tell = tell.clone();
-                std::thread::spawn(move || serve(&socket, &tell));
+                let sender = sender.clone();
+                std::thread::spawn(move || serve(&socket, &sender));
             }
         });
-        let place = Place::new(port);
+        let place = TestEnv::new(port);
         let inbound = std::fs::read_to_string(place.resources().join("domain.yaml")).unwrap();
         let both = "outbound: {networks: [127.0.0.0/8], dkim: {mode: Off}}, inbound:";
         place.declare("domain", &inbound.replace("inbound:", both));
@@ -54,7 +54,7 @@ impl Relay {
         let file = self.file(&rows.join("\n"));
         eventually(|| {
             self.place
-                .ask(&["suppress", "import", &file, "--tenant", "probe"])
+                .run(&["suppress", "import", &file, "--tenant", "probe"])
                 .status
                 .success()
         });
@@ -74,7 +74,7 @@ impl Relay {
 
     /// The output of a command that must succeed.
     pub fn run(&self, command: &str) -> String {
-        let out = self.place.ask(&command.split(' ').collect::<Vec<_>>());
+        let out = self.place.run(&command.split(' ').collect::<Vec<_>>());
         assert!(out.status.success(), "{command}: {out:?}");
         String::from_utf8(out.stdout).unwrap()
     }
@@ -94,12 +94,12 @@ impl Relay {
 
     pub fn receive(&self) -> Received {
         self.received
-            .recv_timeout(PATIENCE)
+            .recv_timeout(TIMEOUT)
             .expect("a message arrives")
     }
 
     /// The next message, which must be for the sender.
-    pub fn report(&self) -> String {
+    pub fn next_bounce(&self) -> String {
         let (to, content) = self.receive();
         assert_eq!(to, SENDER, "{content}");
         content
@@ -118,7 +118,7 @@ impl Relay {
 }
 
 pub fn eventually(mut is_done: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !is_done() {
         assert!(Instant::now() < until, "the condition never held");
         std::thread::sleep(Duration::from_millis(50));
@@ -126,7 +126,7 @@ pub fn eventually(mut is_done: impl FnMut() -> bool) {
 }
 
 /// Knows every recipient but `gone@`.
-fn serve(mut socket: &TcpStream, tell: &mpsc::Sender<Received>) -> Option<()> {
+fn serve(mut socket: &TcpStream, sender: &mpsc::Sender<Received>) -> Option<()> {
     let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
     let mut say = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
     let mut recipients = Vec::new();
@@ -144,7 +144,9 @@ fn serve(mut socket: &TcpStream, tell: &mpsc::Sender<Received>) -> Option<()> {
                 say("354 go on")?;
                 let content = lines.by_ref().take_while(|line| line != ".");
                 let content: Vec<String> = content.map(|line| line.trim().to_owned()).collect();
-                tell.send((recipients.join(","), content.join(" "))).ok()?;
+                sender
+                    .send((recipients.join(","), content.join(" ")))
+                    .ok()?;
             }
             "QUIT" => return say("221 bye"),
             _ => {}

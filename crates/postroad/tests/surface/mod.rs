@@ -22,7 +22,7 @@ struct Surface {
 }
 
 /// One part of the lists of all releases.
-fn offered<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
+fn from_all_releases<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
     [
         include_str!("release-1.json"),
         include_str!("release-2.json"),
@@ -38,14 +38,14 @@ fn checkout() -> PathBuf {
 }
 
 /// What is missing of `wanted`.
-fn missing(wanted: &[String], there: &BTreeSet<String>) -> Vec<String> {
-    let missing = wanted.iter().filter(|one| !there.contains(*one));
+fn missing(wanted: &[String], current: &BTreeSet<String>) -> Vec<String> {
+    let missing = wanted.iter().filter(|one| !current.contains(*one));
     missing.cloned().collect()
 }
 
 #[test]
 fn every_command_flag_variable_and_word_of_each_release_is_known() {
-    for (name, wanted) in offered(|release| release.commands) {
+    for (name, wanted) in from_all_releases(|release| release.commands) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
         let output = command.args(name.split_whitespace()).arg("--help").output();
         let help = String::from_utf8(output.unwrap().stdout).unwrap();
@@ -59,17 +59,17 @@ fn every_command_flag_variable_and_word_of_each_release_is_known() {
 
 #[test]
 fn every_field_and_word_of_resources_of_each_release_is_known() {
-    let mut there = BTreeSet::new();
+    let mut current = BTreeSet::new();
     for file in fs::read_dir(checkout().join("charts/postroad/definitions")).unwrap() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
         let definition: Value = serde_saphyr::from_str(&text).unwrap();
         let kind = definition["spec"]["names"]["kind"].as_str().unwrap();
         for version in definition["spec"]["versions"].as_array().unwrap() {
             let base = format!("{kind}/{}", version["name"].as_str().unwrap());
-            fields(&version["schema"]["openAPIV3Schema"], &base, &mut there);
+            fields(&version["schema"]["openAPIV3Schema"], &base, &mut current);
         }
     }
-    let missing = missing(&offered(|release| release.resources), &there);
+    let missing = missing(&from_all_releases(|release| release.resources), &current);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -89,13 +89,13 @@ fn fields(schema: &Value, path: &str, into: &mut BTreeSet<String>) {
 
 #[test]
 fn every_chart_value_of_each_release_is_known() {
-    let mut there = BTreeSet::new();
+    let mut current = BTreeSet::new();
     for chart in ["postroad", "postroad-cluster"] {
         let file = checkout().join(format!("charts/{chart}/values.yaml"));
         let values: Value = serde_saphyr::from_str(&fs::read_to_string(file).unwrap()).unwrap();
-        keys(&values, chart, &mut there);
+        keys(&values, chart, &mut current);
     }
-    let missing = missing(&offered(|release| release.values), &there);
+    let missing = missing(&from_all_releases(|release| release.values), &current);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -107,13 +107,13 @@ fn keys(value: &Value, path: &str, into: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn the_wire_of_each_release_is_understood() {
-    let mut there = BTreeSet::new();
+fn protobuf_stays_compatible_with_each_release() {
+    let mut current = BTreeSet::new();
     for file in fs::read_dir(checkout().join("proto/postroad/v1")).unwrap() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
-        wire::read(&text, &mut there);
+        wire::read(&text, &mut current);
     }
-    let missing = missing(&offered(|release| release.wire), &there);
+    let missing = missing(&from_all_releases(|release| release.wire), &current);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -124,7 +124,7 @@ fn every_metric_of_each_release_is_written() {
         read_all(&checkout().join(directory), &mut sources);
     }
     let written = |name: &&String| !sources.contains(&format!("\"{name}\""));
-    let metrics = offered(|release| release.metrics);
+    let metrics = from_all_releases(|release| release.metrics);
     let missing: Vec<_> = metrics.iter().filter(written).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

@@ -4,14 +4,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// Retries, because a new queue takes suppressions only after it has raised its stored format.
 #[track_caller]
-fn succeed(place: &Place, arguments: &[&str]) -> String {
+fn succeed(place: &TestEnv, arguments: &[&str]) -> String {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let output = place.ask(arguments);
+        let output = place.run(arguments);
         if output.status.success() {
             return String::from_utf8(output.stdout).unwrap();
         }
@@ -23,10 +23,10 @@ fn succeed(place: &Place, arguments: &[&str]) -> String {
 #[test]
 fn a_backup_says_that_applied_configuration_is_not_included() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     let (path, files) = (place.dir.path().join("backup.tar.gz"), place.resources());
     let (path, files) = (path.to_str().unwrap(), files.to_str().unwrap());
-    let _up = place.up_as_declared();
+    let _up = place.up_without_files();
     succeed(&place, &["apply", "-f", files]);
     let saved = succeed(&place, &["backup", path, "-f", files]);
     for expected in ["document(s) of the writer `apply`", "-f must name"] {
@@ -37,7 +37,7 @@ fn a_backup_says_that_applied_configuration_is_not_included() {
 #[test]
 fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
     let sink = Sink::start();
-    let (old, new) = (Place::new(sink.port), Place::new(sink.port));
+    let (old, new) = (TestEnv::new(sink.port), TestEnv::new(sink.port));
     let path = old.dir.path().join("backup.tar.gz");
     let (file, from, to) = (path.to_str().unwrap(), old.resources(), new.resources());
     let (from_flag, to_flag) = (from.to_str().unwrap(), to.to_str().unwrap());
@@ -73,14 +73,14 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
 
     let restore = ["restore", file, "-f", to_flag];
     new.declare("domain", "# mine");
-    assert_eq!(new.ask(&restore).status.code(), Some(1));
+    assert_eq!(new.run(&restore).status.code(), Some(1));
     assert_eq!(fs::read(to.join("domain.yaml")).unwrap(), b"# mine");
     assert!(!new.data().exists());
     fs::remove_dir_all(&to).unwrap();
     assert!(succeed(&new, &restore).contains("lists are not restored yet"));
     assert!(!new.data().join("up.json").exists() && !new.data().join("queue-1").exists());
     let import = ["restore", file, "--suppressions"];
-    assert_eq!(new.ask(&import).status.code(), Some(3));
+    assert_eq!(new.run(&import).status.code(), Some(3));
 
     let _up = new.up(&[]);
     succeed(&new, &import);
@@ -88,7 +88,7 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
     assert_eq!(lists.matches("bob@example.net").count(), 2);
     assert!(succeed(&new, &["account", "list", "-f", to_flag]).contains("shop"));
     for name in ["data/seal/1", "data/tls/tls.crt", "resources/domain.yaml"] {
-        let read = |place: &Place| fs::read(place.dir.path().join(name)).unwrap();
+        let read = |place: &TestEnv| fs::read(place.dir.path().join(name)).unwrap();
         assert_eq!(read(&new), read(&old), "{name}");
     }
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 use serde_json::Value;
 
-use crate::commands::{MESSAGES, wait_for_pause};
+use crate::commands::{MESSAGES, wait_for_backoff};
 use crate::dev::{Running, exchange};
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// `shop:one` and `blog:two`, for HTTP Basic authentication.
 const SHOP: &str = "c2hvcDpvbmU=";
@@ -24,7 +24,7 @@ const WRONG: [&str; 3] = [
 ];
 
 /// Starts `postroad inbox` on an SMTP port (0: any). Returns that port and the web address too.
-fn start_inbox(place: &Place, port: u16, tenants: &[(&str, &str)]) -> (Running, u16, String) {
+fn start_inbox(place: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (Running, u16, String) {
     let passwords = place.dir.path().join("passwords");
     std::fs::create_dir(&passwords).unwrap();
     for (tenant, password) in tenants {
@@ -45,13 +45,13 @@ fn start_inbox(place: &Place, port: u16, tenants: &[(&str, &str)]) -> (Running, 
     (inbox, port.parse().unwrap(), web)
 }
 
-fn declare(place: &Place, file: &str, rest: &str) {
+fn declare(place: &TestEnv, file: &str, rest: &str) {
     let resource = format!("apiVersion: postroad.dev/v1alpha1\n{rest}\n");
     place.declare(file, &resource);
 }
 
-/// Catches all mail except that of `Place::send`.
-fn declare_catch(place: &Place, port: u16) {
+/// Catches all mail except that of `TestEnv::send`.
+fn declare_catch(place: &TestEnv, port: u16) {
     let cluster = format!(
         "kind: RelayCluster\nmetadata: {{name: c}}\nspec: {{\
          access: {{allowedNamespaces: {{from: All}}, domainOwnership: Trust}}, delivery: \
@@ -60,7 +60,7 @@ fn declare_catch(place: &Place, port: u16) {
     declare(place, "cluster", &cluster);
 }
 
-fn submit(place: &Place, to: &str, header: &str) {
+fn submit(place: &TestEnv, to: &str, header: &str) {
     let session = format!(
         "EHLO client.example\r\nMAIL FROM:<a@elsewhere.example>\r\nRCPT TO:<{to}>\r\n\
          DATA\r\n{header}\r\n\r\nHello\r\n.\r\nQUIT\r\n"
@@ -81,13 +81,13 @@ fn get(web: &str, login: &str, path: &str) -> (String, String) {
 #[test]
 fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
     let (sink, port) = (Sink::start(), free_port().unwrap());
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     declare_catch(&place, port);
     let _up = place.up(&[]);
     for _ in 0..MESSAGES {
         submit(&place, "ann@example.com", "Subject: caught");
     }
-    wait_for_pause(&place);
+    wait_for_backoff(&place);
 
     // It goes to the same domain as the caught mail.
     place.send(b"Subject: allowed\n\nHello\n");
@@ -98,7 +98,7 @@ fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         // Repeated, because a retry skips mail that is leased at that moment.
-        place.ask(&["queue", "retry", "--destination", "example.com", "--yes"]);
+        place.run(&["queue", "retry", "--destination", "example.com", "--yes"]);
         let (_, list) = get(&web, DEFAULT, "/api/v1/messages");
         let list: Value = serde_json::from_str(&list).unwrap();
         if list["total"] == MESSAGES {
@@ -113,7 +113,7 @@ fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
 #[test]
 fn each_tenant_sees_only_its_own_caught_mail() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     let tenants = [("shop", "one\n"), ("blog", "two"), ("default", "\n")];
     let (_inbox, port, web) = start_inbox(&place, 0, &tenants);
     declare_catch(&place, port);

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use crate::MESSAGE;
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -25,8 +25,8 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 "#;
 
-fn place_with_clock(target_port: u16) -> Place {
-    let mut place = Place::new(target_port);
+fn place_with_clock(target_port: u16) -> TestEnv {
+    let mut place = TestEnv::new(target_port);
     let [source, library, days] = ["clock.c", "clock.so", "days"].map(|n| place.dir.path().join(n));
     std::fs::write(&source, LIBRARY).unwrap();
     let mut cc = Command::new("cc");
@@ -37,15 +37,15 @@ fn place_with_clock(target_port: u16) -> Place {
     place
 }
 
-fn set_ahead(place: &Place, days: usize) {
+fn set_ahead(place: &TestEnv, days: usize) {
     std::fs::write(place.dir.path().join("days"), vec![0; days]).unwrap();
 }
 
 /// Repeats a command until it succeeds, and returns its output.
-fn run(place: &Place, command: &str) -> String {
+fn run(place: &TestEnv, command: &str) -> String {
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        let out = place.ask(&command.split(' ').collect::<Vec<_>>());
+        let out = place.run(&command.split(' ').collect::<Vec<_>>());
         if out.status.success() {
             return String::from_utf8(out.stdout).unwrap();
         }
@@ -64,7 +64,7 @@ fn wait_for(text: &str, read: impl Fn() -> String) {
     }
 }
 
-fn send(place: &Place, to: &str) {
+fn send(place: &TestEnv, to: &str) {
     let server = place.server();
     run(
         place,
@@ -73,7 +73,7 @@ fn send(place: &Place, to: &str) {
 }
 
 /// Days from now to the time of this field of the first queued item, rounded.
-fn days_until(place: &Place, field: &str) -> u64 {
+fn days_until(place: &TestEnv, field: &str) -> u64 {
     let at_ms = crate::list(place, &[])["items"][0][field].as_u64().unwrap();
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     (at_ms + DAY_MS / 2 - now_ms) / DAY_MS
@@ -104,7 +104,7 @@ fn a_start_with_the_clock_ahead_deletes_nothing() {
 }
 
 #[test]
-fn a_clock_that_is_corrected_under_a_running_up_needs_no_restart() {
+fn clock_correction_needs_no_restart() {
     let sink = Sink::start();
     let place = place_with_clock(sink.port);
     // The first start, so the certificates and cluster time begin in the future.

@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// Killed when dropped.
 struct Running(Child);
@@ -37,10 +37,10 @@ fn assert_status(response: &str, status: u16) {
 #[test]
 fn the_printed_link_logs_one_browser_in() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
-    let of_up = format!("127.0.0.1:{}", free_port::free_port().unwrap());
-    let _up = place.up(&["--web-listen", &of_up]);
-    assert_status(&get(&of_up, "/", &of_up, ""), 401);
+    let place = TestEnv::new(sink.port);
+    let up_address = format!("127.0.0.1:{}", free_port::free_port().unwrap());
+    let _up = place.up(&["--web-listen", &up_address]);
+    assert_status(&get(&up_address, "/", &up_address, ""), 401);
 
     let mut command = place.command(&["console", "--web-listen", "127.0.0.1:0"]);
     let mut console = Running(command.stdout(Stdio::piped()).spawn().unwrap());

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use proto::{Role, pki};
 
-use crate::world::{Place, without_trace};
+use crate::world::{TestEnv, without_trace};
 use crate::{MESSAGE, list, with_crlf};
 
 #[test]
-fn a_waiting_message_is_read_exactly_by_those_who_may_and_each_reading_is_logged() {
+fn reading_content_is_authorized_exact_and_logged() {
     // The next hop never greets, so the message stays in the queue.
     let next_hop = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut place = Place::new(next_hop.local_addr().unwrap().port());
+    let mut place = TestEnv::new(next_hop.local_addr().unwrap().port());
     place.env.push(("POSTROAD_LOG", "info".into()));
     let _up = place.up(&["--log-format", "json"]);
     // More than one range of 1 MiB, with lines that all differ.
@@ -33,14 +33,14 @@ fn a_waiting_message_is_read_exactly_by_those_who_may_and_each_reading_is_logged
         (Role::Operator, "operator", "may not ReadContent"),
     ] {
         let out = read(role, name);
-        let said = String::from_utf8_lossy(&out.stderr);
-        assert_eq!(out.status.code(), Some(1), "{said}");
-        assert!(out.stdout.is_empty() && said.contains(reason), "{said}");
+        let stderr = String::from_utf8_lossy(&out.stderr);
+        assert_eq!(out.status.code(), Some(1), "{stderr}");
+        assert!(out.stdout.is_empty() && stderr.contains(reason), "{stderr}");
     }
     for (role, name) in [(Role::Admin, "root"), (Role::Tenant, "default")] {
         let out = read(role, name);
-        let said = String::from_utf8_lossy(&out.stderr);
-        assert!(out.status.success(), "{said}");
+        let stderr = String::from_utf8_lossy(&out.stderr);
+        assert!(out.status.success(), "{stderr}");
         let is_exact = without_trace(&out.stdout, "Subject:") == with_crlf(&message);
         assert!(is_exact, "{name} got {} other bytes", out.stdout.len());
 

@@ -5,16 +5,16 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Reports each recipient, and never answers it.
-fn stall(mut socket: &TcpStream, tell: &mpsc::Sender<String>) -> Option<()> {
+fn stall(mut socket: &TcpStream, sender: &mpsc::Sender<String>) -> Option<()> {
     socket.write_all(b"220 next.example\r\n").ok()?;
     for line in BufReader::new(socket).lines().map_while(Result::ok) {
         if line.starts_with("RCPT") {
-            tell.send(line).ok()?;
+            sender.send(line).ok()?;
         } else {
             socket.write_all(b"250 ok\r\n").ok()?;
         }
@@ -25,12 +25,12 @@ fn stall(mut socket: &TcpStream, tell: &mpsc::Sender<String>) -> Option<()> {
 #[test]
 fn a_message_that_keeps_crashing_up_is_held() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let place = Place::new(listener.local_addr().unwrap().port());
-    let (tell, recipients) = mpsc::channel();
+    let place = TestEnv::new(listener.local_addr().unwrap().port());
+    let (sender, recipients) = mpsc::channel();
     std::thread::spawn(move || {
         for socket in listener.incoming().map_while(Result::ok) {
-            let tell = tell.clone();
-            std::thread::spawn(move || stall(&socket, &tell));
+            let sender = sender.clone();
+            std::thread::spawn(move || stall(&socket, &sender));
         }
     });
     // The second message's host withholds its greeting, so it is in flight at every crash.
@@ -46,19 +46,19 @@ fn a_message_that_keeps_crashing_up_is_held() {
     let server = place.server();
     for to in ["other@example.org", "crash@example.com"] {
         let send = format!("send --server {server} --from a@elsewhere.example --to {to}");
-        let out = place.ask(&send.split(' ').collect::<Vec<_>>());
+        let out = place.run(&send.split(' ').collect::<Vec<_>>());
         assert!(out.status.success(), "{out:?}");
     }
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let retry = ["queue", "retry", "--state", "waiting", "--yes"];
     for _ in 0..3 {
         // After the second crash both would wait for five minutes.
         while recipients.recv_timeout(Duration::from_millis(300)).is_err() {
             assert!(Instant::now() < until, "it is not tried: {}", place.log());
-            place.ask(&retry);
+            place.run(&retry);
         }
         // The other message's shard may have ended the old lease later.
-        place.ask(&retry);
+        place.run(&retry);
         up.kill();
         up = place.up(&[]);
     }

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 const ADDRESS: &str = "a\u{202e}b\u{2028}c@example.com";
 const ESCAPED: &str = r"a\u202eb\u2028c@example.com";
@@ -12,7 +12,7 @@ fn is_escaped(text: &str) -> bool {
     text.contains(ESCAPED) && !text.contains(['\u{202e}', '\u{2028}'])
 }
 
-fn send_from_the_address(place: &Place) {
+fn send_from_test_address(place: &TestEnv) {
     let mut socket = TcpStream::connect(place.server()).unwrap();
     let mut replies = BufReader::new(socket.try_clone().unwrap())
         .lines()
@@ -37,10 +37,10 @@ fn send_from_the_address(place: &Place) {
 fn text_and_json_logs_escape_an_address() {
     for format in ["text", "json"] {
         let sink = Sink::start();
-        let mut place = Place::new(sink.port);
+        let mut place = TestEnv::new(sink.port);
         place.env.push(("POSTROAD_LOG", "info".into()));
         let up = place.up(&["--log-format", format]);
-        send_from_the_address(&place);
+        send_from_test_address(&place);
         assert!(up.stop().success());
         assert!(is_escaped(&place.log()), "{}", place.log());
     }

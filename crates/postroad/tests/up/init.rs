@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use crate::private_ca::issue;
-use crate::world::{Place, Sink, Up};
+use crate::world::{Sink, TestEnv, Up};
 
 #[track_caller]
 fn stdout(output: Output) -> String {
@@ -23,8 +23,8 @@ fn password(settings: &str) -> &str {
 
 /// The provider is a second relay, which forwards mail to other domains only after a login.
 /// Its directory holds `ca.crt` and the `password` of `shop@default`.
-fn start_provider(sink: &Sink) -> (Place, Up) {
-    let provider = Place::new(sink.port);
+fn start_provider(sink: &Sink) -> (TestEnv, Up) {
+    let provider = TestEnv::new(sink.port);
     let resources = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
          spec: {{domain: shop.example, outbound: {{dkim: {{mode: Off}}}}}}\n---\n\
@@ -46,11 +46,11 @@ fn start_provider(sink: &Sink) -> (Place, Up) {
 }
 
 #[test]
-fn variables_alone_lead_to_a_message_through_a_provider_with_a_login() {
+fn env_vars_configure_an_authenticated_smart_host() {
     let sink = Sink::start();
     let (provider, _provider) = start_provider(&sink);
     let secret = fs::read_to_string(provider.dir.path().join("password")).unwrap();
-    let mut relay = Place::new(sink.port);
+    let mut relay = TestEnv::new(sink.port);
     relay.env = vec![
         ("POSTROAD_SMART_HOST", provider.server().to_string().into()),
         ("POSTROAD_SMART_HOST_USERNAME", "shop@default".into()),
@@ -59,7 +59,7 @@ fn variables_alone_lead_to_a_message_through_a_provider_with_a_login() {
         ("POSTROAD_SENDER_DOMAINS", "a.example, shop.example".into()),
         ("POSTROAD_TLS_CA", provider.dir.path().join("ca.crt")),
     ];
-    let _relay = relay.up_as_declared();
+    let _relay = relay.up_without_files();
 
     // The running relay holds the lock, so a start that is wrongly accepted ends with code 1.
     for (name, value) in [
@@ -94,11 +94,11 @@ fn variables_alone_lead_to_a_message_through_a_provider_with_a_login() {
 }
 
 #[test]
-fn init_leads_to_a_signed_message_through_a_provider_with_a_login() {
+fn init_configures_dkim_and_an_authenticated_smart_host() {
     let sink = Sink::start();
     let (provider, _provider) = start_provider(&sink);
     let path = |name: &str| provider.dir.path().join(name).display().to_string();
-    let relay = Place::new(sink.port);
+    let relay = TestEnv::new(sink.port);
     let init = || {
         let mut command = relay.command(&["init", "--domain", "shop.example"]);
         command.args(["--smart-host", &provider.server().to_string()]);

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use crate::list;
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 #[test]
-fn mail_does_not_come_back_with_the_rights_of_the_delivery_nodes_address() {
+fn looped_mail_does_not_gain_relay_rights() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     let domain = |tenant: &str, smart_host: String| {
         format!(
             "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d, namespace: {tenant}}}\n\
@@ -22,7 +22,7 @@ fn mail_does_not_come_back_with_the_rights_of_the_delivery_nodes_address() {
     let server = place.server().to_string();
     for from in ["x@b.example", "x@a.example"] {
         let to = "y@else.example";
-        let sent = place.ask(&["send", "--from", from, "--to", to, "--server", &server]);
+        let sent = place.run(&["send", "--from", from, "--to", to, "--server", &server]);
         assert!(sent.status.success(), "{sent:?}");
     }
     // A client at the same address keeps its rights.

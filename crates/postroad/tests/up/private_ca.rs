@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// Writes a certificate for 127.0.0.1 into `dir`, and returns that of its CA.
 pub fn issue(dir: &Path) -> String {
@@ -25,8 +25,8 @@ pub fn issue(dir: &Path) -> String {
     ca.pem()
 }
 
-/// Declares a domain in a file of its own. `Place::new` calls that of example.com `domain`.
-fn declare(place: &Place, name: &str, domain: &str, inbound: &str) {
+/// Declares a domain in a file of its own. `TestEnv::new` calls that of example.com `domain`.
+fn declare(place: &TestEnv, name: &str, domain: &str, inbound: &str) {
     let resource = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
          spec: {{domain: {domain}, inbound: {{{inbound}}}}}\n"
@@ -35,20 +35,20 @@ fn declare(place: &Place, name: &str, domain: &str, inbound: &str) {
 }
 
 /// Whether the relay accepts a message to this recipient, and what `send` printed.
-fn offer(place: &Place, to: &str) -> (bool, String) {
+fn try_send(place: &TestEnv, to: &str) -> (bool, String) {
     let server = place.server().to_string();
     let mut command = place.command(&["send", "--from", "a@elsewhere.example", "--to", to]);
     command.args(["--hostname", "client.example", "--server", &server]);
     let out = command.output().unwrap();
-    let said = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
-    (out.status.success(), said)
+    let output = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
+    (out.status.success(), output)
 }
 
 /// The target is a second relay, which knows only `ann` at two of its domains.
 #[test]
-fn a_target_with_a_private_ca_gets_mail_and_recipient_checks_once_its_secret_exists() {
+fn private_ca_target_works_once_its_secret_exists() {
     let sink = Sink::start();
-    let target = Place::new(sink.port);
+    let target = TestEnv::new(sink.port);
     let listed = format!(
         "targets: [{{host: 127.0.0.1, port: {}}}], recipients: {{mode: List, list: [ann]}}",
         sink.port
@@ -65,7 +65,7 @@ fn a_target_with_a_private_ca_gets_mail_and_recipient_checks_once_its_secret_exi
     ]);
 
     let port = target.server().port();
-    let place = Place::new(port);
+    let place = TestEnv::new(port);
     let server = format!("host: 127.0.0.1, port: {port}, tls: Required");
     let with_ca = format!("targets: [{{{server}, caSecretName: company}}]");
     let without_ca = format!("targets: [{{{server}}}]");
@@ -93,14 +93,14 @@ fn a_target_with_a_private_ca_gets_mail_and_recipient_checks_once_its_secret_exi
     // The edge accepts the recipient if the target is slow to answer.
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        let (accepted, said) = offer(&place, "eve@shop.example");
-        if !accepted && said.contains("550 ") {
+        let (accepted, output) = try_send(&place, "eve@shop.example");
+        if !accepted && output.contains("550 ") {
             break;
         }
-        assert!(Instant::now() < until, "{said}");
+        assert!(Instant::now() < until, "{output}");
         std::thread::sleep(Duration::from_millis(50));
     }
     // This domain names no Secret, so its edge cannot ask the same server, and accepts everyone.
-    let (accepted, said) = offer(&place, "eve@other.example");
-    assert!(accepted, "{said}");
+    let (accepted, output) = try_send(&place, "eve@other.example");
+    assert!(accepted, "{output}");
 }

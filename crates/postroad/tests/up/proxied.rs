@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// The tests' own address lies in the permitted network, as that of a balancer often does.
 const DOMAIN: &str = "\
@@ -56,9 +56,9 @@ fn only_permitted_clients_relay(server: SocketAddr) {
 }
 
 #[test]
-fn a_client_behind_a_proxy_relays_by_its_own_address_and_not_by_the_proxys() {
+fn relay_permission_uses_client_address_behind_proxy() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     place.declare("shop", DOMAIN);
     let up = place.up(&["--proxy-trusted-networks", "127.0.0.1/32"]);
     only_permitted_clients_relay(place.server());
@@ -75,9 +75,9 @@ fn a_client_behind_a_proxy_relays_by_its_own_address_and_not_by_the_proxys() {
 }
 
 #[test]
-fn proxies_that_would_be_everybody_are_refused_with_the_reason() {
-    let place = Place::new(9);
-    for (flag, value, why) in [
+fn invalid_proxy_settings_are_rejected_with_reason() {
+    let place = TestEnv::new(9);
+    for (flag, value, reason) in [
         ("--proxy-trusted-networks", "0.0.0.0/0", "is everybody"),
         (
             "--proxy-trusted-networks",
@@ -86,9 +86,9 @@ fn proxies_that_would_be_everybody_are_refused_with_the_reason() {
         ),
         ("--client-address", "header", "ProxyProtocol"),
     ] {
-        let out = place.ask(&["up", flag, value]);
-        let said = String::from_utf8_lossy(&out.stderr);
-        assert_eq!(out.status.code(), Some(2), "{said}");
-        assert!(said.contains(why), "{said}");
+        let out = place.run(&["up", flag, value]);
+        let stderr = String::from_utf8_lossy(&out.stderr);
+        assert_eq!(out.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains(reason), "{stderr}");
     }
 }

@@ -3,10 +3,10 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::world::{Place, Sink};
+use crate::world::{Sink, TestEnv};
 
 /// What the client is told of a message that pretends to be of a domain whose policy is `reject`.
-fn forge(place: &Place, to: &str) -> String {
+fn forge(place: &TestEnv, to: &str) -> String {
     let mut command = place.command(&["send", "--stdin", "--from", "a@strict.example"]);
     let server = place.server().to_string();
     command.args([
@@ -29,7 +29,7 @@ fn forge(place: &Place, to: &str) -> String {
 #[test]
 fn forged_mail_is_marked_by_default_and_refused_where_the_domain_enforces() {
     let sink = Sink::start();
-    let place = Place::new(sink.port);
+    let place = TestEnv::new(sink.port);
     place.declare(
         "more",
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: bank}\n\
@@ -37,11 +37,11 @@ fn forged_mail_is_marked_by_default_and_refused_where_the_domain_enforces() {
          apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: in}\nspec: {authenticationId: id.example}\n",
     );
     let _up = place.up(&[]);
-    let said = forge(&place, "b@bank.example");
+    let output = forge(&place, "b@bank.example");
     let refusal = "550 5.7.1 refused by the DMARC policy of strict.example";
-    assert!(said.contains(refusal), "{said}");
-    let said = forge(&place, "b@example.com");
-    assert!(said.contains("250 2.0.0"), "{said}");
+    assert!(output.contains(refusal), "{output}");
+    let output = forge(&place, "b@example.com");
+    assert!(output.contains("250 2.0.0"), "{output}");
     let arrived = String::from_utf8(sink.next()).unwrap();
     for text in ["Authentication-Results: id.example;", "dmarc=fail"] {
         assert!(arrived.contains(text), "{arrived}");

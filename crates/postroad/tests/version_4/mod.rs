@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::releases::id_of_whole;
-use crate::world::{Place, Sink};
+use crate::releases::verified_message_id;
+use crate::world::{Sink, TestEnv};
 
 const ARCHIVE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -23,16 +23,16 @@ fn envelope_id(report: &[u8]) -> String {
     id.expect("the report quotes ENVID").to_owned()
 }
 
-fn each_arrives(sink: &Sink, id: fn(&[u8]) -> String) {
+fn assert_all_arrive(sink: &Sink, id: fn(&[u8]) -> String) {
     let sent: BTreeSet<String> = (0..MESSAGES).map(|n| format!("m{n}")).collect();
     let arrived: BTreeSet<String> = (0..MESSAGES).map(|_| id(&sink.next())).collect();
     assert_eq!(arrived, sent);
 }
 
 #[test]
-fn what_version_4_stored_opens_whole() {
+fn version_4_data_opens_without_loss() {
     let (ours, theirs, sender) = (Sink::start(), Sink::start(), Sink::start());
-    let place = Place::new(ours.port);
+    let place = TestEnv::new(ours.port);
     for (name, namespace, port) in [
         ("theirs", "team-b", theirs.port),
         ("shop", "default", sender.port),
@@ -52,15 +52,15 @@ fn what_version_4_stored_opens_whole() {
     let up = place.up(&[]);
     let upgraded = (0..300).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        String::from_utf8_lossy(&place.ask(&["upgrade"]).stdout).contains("newest")
+        String::from_utf8_lossy(&place.run(&["upgrade"]).stdout).contains("newest")
     });
     assert!(upgraded, "{}", place.log());
     for action in ["retry", "release"] {
-        let done = place.ask(&["queue", action, "--all", "--yes"]);
+        let done = place.run(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");
     }
-    each_arrives(&ours, id_of_whole);
-    each_arrives(&theirs, id_of_whole);
-    each_arrives(&sender, envelope_id);
+    assert_all_arrive(&ours, verified_message_id);
+    assert_all_arrive(&theirs, verified_message_id);
+    assert_all_arrive(&sender, envelope_id);
     assert!(up.stop().success());
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 
 /// A process that is slower than this hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mail server that takes everything, and hands on each message's content as it came, dots unstuffed.
 pub struct Sink {
@@ -27,12 +27,12 @@ impl Sink {
 
     pub fn on(listener: TcpListener) -> Sink {
         let port = listener.local_addr().unwrap().port();
-        let (tell, messages) = mpsc::channel();
+        let (sender, messages) = mpsc::channel();
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                let tell = tell.clone();
+                let sender = sender.clone();
                 // A client that goes away ends only its own thread.
-                std::thread::spawn(move || converse(socket, &tell));
+                std::thread::spawn(move || serve_session(socket, &sender));
             }
         });
         Sink { port, messages }
@@ -40,7 +40,7 @@ impl Sink {
 
     pub fn next(&self) -> Vec<u8> {
         self.messages
-            .recv_timeout(PATIENCE)
+            .recv_timeout(TIMEOUT)
             .expect("a message arrives")
     }
 
@@ -49,7 +49,7 @@ impl Sink {
     }
 }
 
-fn converse(socket: TcpStream, tell: &mpsc::Sender<Vec<u8>>) -> Option<()> {
+fn serve_session(socket: TcpStream, sender: &mpsc::Sender<Vec<u8>>) -> Option<()> {
     let mut out = socket.try_clone().ok()?;
     let mut lines = BufReader::new(socket);
     let mut say = |text: &str| out.write_all(text.as_bytes()).ok();
@@ -67,7 +67,7 @@ fn converse(socket: TcpStream, tell: &mpsc::Sender<Vec<u8>>) -> Option<()> {
                         None => content.extend_from_slice(&line),
                     }
                 }
-                tell.send(content).ok()?;
+                sender.send(content).ok()?;
                 say("250 taken\r\n")?;
             }
             b"EHLO" => say("250-sink.example\r\n250-8BITMIME\r\n250 PIPELINING\r\n")?,
@@ -87,7 +87,7 @@ fn line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
 }
 
 /// A data directory and resources; the process that uses them comes and goes.
-pub struct Place {
+pub struct TestEnv {
     pub dir: tempfile::TempDir,
     /// More environment variables for `up`.
     pub env: Vec<(&'static str, PathBuf)>,
@@ -95,9 +95,9 @@ pub struct Place {
     http: u16,
 }
 
-impl Place {
+impl TestEnv {
     /// Mail to example.com goes to `target_port` on loopback.
-    pub fn new(target_port: u16) -> Place {
+    pub fn new(target_port: u16) -> TestEnv {
         let dir = tempfile::tempdir().unwrap();
         let resources = dir.path().join("resources");
         std::fs::create_dir(&resources).unwrap();
@@ -107,7 +107,7 @@ impl Place {
         );
         std::fs::write(resources.join("domain.yaml"), domain).unwrap();
         let (smtp, http) = (free_port().unwrap(), free_port().unwrap());
-        Place {
+        TestEnv {
             dir,
             env: Vec::new(),
             smtp,
@@ -151,7 +151,7 @@ impl Place {
     }
 
     /// The same with what is declared in its queue.
-    pub fn up_as_declared(&self) -> Up {
+    pub fn up_without_files(&self) -> Up {
         self.start(&[])
     }
 
@@ -195,7 +195,7 @@ impl Place {
     }
 
     /// Runs an administration command of this place.
-    pub fn ask(&self, arguments: &[&str]) -> Output {
+    pub fn run(&self, arguments: &[&str]) -> Output {
         self.command(arguments).output().unwrap()
     }
 
@@ -221,9 +221,9 @@ impl Place {
             .unwrap();
         child.stdin.take().unwrap().write_all(message).unwrap();
         let out = child.wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&out.stdout);
-        assert!(out.status.success(), "{said}");
-        assert!(said.contains("250 2.0.0"), "{said}");
+        let stdout = String::from_utf8_lossy(&out.stdout);
+        assert!(out.status.success(), "{stdout}");
+        assert!(stdout.contains("250 2.0.0"), "{stdout}");
     }
 
     /// What `path` is over HTTP, with its head.
@@ -249,7 +249,7 @@ impl Up {
     pub fn stop(mut self) -> ExitStatus {
         let pid = rustix::process::Pid::from_child(&self.0);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.0.try_wait().unwrap() {
                 return status;

@@ -26,7 +26,7 @@ pub static NAME_SERVER: LazyLock<SocketAddr> = LazyLock::new(|| {
 
 /// SERVFAIL outside of the zone: mail for such domains waits.
 fn answer(query: &[u8]) -> Option<Vec<u8>> {
-    let end = HEADER + query.get(HEADER..)?.iter().position(|octet| *octet == 0)? + 1;
+    let end = HEADER + query.get(HEADER..)?.iter().position(|byte| *byte == 0)? + 1;
     let name = query[HEADER..end].to_ascii_lowercase();
     let (code, records) = match name.strip_suffix(ZONE) {
         Some(b"\x06_dmarc") => (0, 1),
@@ -37,8 +37,8 @@ fn answer(query: &[u8]) -> Option<Vec<u8>> {
     answer[2..HEADER].copy_from_slice(&[0x81, 0x80 | code, 0, 1, 0, records, 0, 0, 0, 0]);
     if records == 1 {
         // The name of the question, TXT, IN, one minute; then one string.
-        let octets = POLICY.len() as u8;
-        answer.extend([0xc0, 12, 0, 16, 0, 1, 0, 0, 0, 60, 0, octets + 1, octets]);
+        let length = POLICY.len() as u8;
+        answer.extend([0xc0, 12, 0, 16, 0, 1, 0, 0, 0, 60, 0, length + 1, length]);
         answer.extend(POLICY);
     }
     Some(answer)

@@ -7,15 +7,15 @@ use proto::v1;
 use tokio::sync::oneshot;
 
 /// How long the nodes may take. They may have to look up the MX.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Octets of destinations in one answer: half of what gRPC takes.
-const DESTINATION_OCTETS_MAX: usize = 2 << 20;
+const DESTINATION_BYTES_MAX: usize = 2 << 20;
 
 struct Inquiry {
     until: Instant,
     response: v1::WhyResponse,
     destinations: BTreeSet<String>,
-    octets: usize,
+    bytes: usize,
     answer: oneshot::Sender<v1::WhyResponse>,
 }
 
@@ -40,19 +40,19 @@ impl Inquiries {
             request: Some(request),
         };
         let inquiry = Inquiry {
-            until: now + PATIENCE,
+            until: now + RESPONSE_TIMEOUT,
             response: v1::WhyResponse {
                 silent_nodes: ask(&question) as u32,
                 ..Default::default()
             },
             destinations: BTreeSet::new(),
-            octets: 0,
+            bytes: 0,
             answer,
         };
         self.open.insert(self.last, inquiry);
     }
 
-    pub(super) fn heard(&mut self, mut explanation: v1::NodeExplanation) {
+    pub(super) fn add_explanation(&mut self, mut explanation: v1::NodeExplanation) {
         let Some(inquiry) = self.open.get_mut(&explanation.id) else {
             return;
         };
@@ -60,11 +60,11 @@ impl Inquiries {
         response.more_destinations |= explanation.more_destinations;
         for destination in std::mem::take(&mut explanation.destinations) {
             // With its tag and length.
-            let octets = destination.len() + 3;
-            if inquiry.octets + octets > DESTINATION_OCTETS_MAX {
+            let bytes = destination.len() + 3;
+            if inquiry.bytes + bytes > DESTINATION_BYTES_MAX {
                 response.more_destinations |= !inquiry.destinations.contains(&destination);
             } else if inquiry.destinations.insert(destination) {
-                inquiry.octets += octets;
+                inquiry.bytes += bytes;
             }
         }
         if let Some(names) = explanation.names.take() {

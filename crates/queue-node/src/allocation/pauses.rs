@@ -11,12 +11,12 @@ const WRITER: &str = "postroad-pauses";
 /// Pauses at once. A node compares each message with all of them.
 const PAUSES_MAX: usize = 200;
 /// Octets of a provider's, tenant's or class's name: those of a domain.
-const NAME_OCTETS_MAX: usize = 253;
+const NAME_BYTES_MAX: usize = 253;
 /// Octets that are kept of the actor and of the reason.
-const TEXT_OCTETS_MAX: usize = 100;
+const TEXT_BYTES_MAX: usize = 100;
 
 /// All that are stored, also those that have ended since the last write.
-pub(crate) fn kept(all: &Configuration) -> Vec<v1::ManualPause> {
+pub(crate) fn stored_pauses(all: &Configuration) -> Vec<v1::ManualPause> {
     let held = all.documents().get(PAUSES_KEY);
     let stored = held.and_then(|held| v1::ManualPauses::decode(&*held.document.body).ok());
     stored.unwrap_or_default().pauses
@@ -26,22 +26,22 @@ pub(crate) fn kept(all: &Configuration) -> Vec<v1::ManualPause> {
 ///
 /// # Errors
 /// Why the request is refused, for a person.
-pub(crate) fn decide(
+pub(crate) fn apply_request(
     all: &Configuration,
     request: &v1::PauseRequest,
     now_ms: u64,
 ) -> Result<(Vec<v1::ManualPause>, Option<v1::PutConfigCommand>), String> {
-    let mut pauses = kept(all);
+    let mut pauses = stored_pauses(all);
     pauses.retain(|pause| pause.until_ms == 0 || pause.until_ms > now_ms);
-    let Some(asked) = &request.pause else {
+    let Some(requested) = &request.pause else {
         return Ok((pauses, None));
     };
-    let names = [&asked.provider, &asked.tenant, &asked.class];
+    let names = [&requested.provider, &requested.tenant, &requested.class];
     if names.iter().all(|name| name.is_empty()) {
         return Err("the pause names no mail; give a provider, a tenant or a class".into());
     }
-    if names.iter().any(|name| name.len() > NAME_OCTETS_MAX) {
-        return Err(format!("a name has at most {NAME_OCTETS_MAX} octets"));
+    if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+        return Err(format!("a name has at most {NAME_BYTES_MAX} octets"));
     }
     let before = pauses.len();
     pauses.retain(|pause| [&pause.provider, &pause.tenant, &pause.class] != names);
@@ -49,20 +49,20 @@ pub(crate) fn decide(
         return Ok((pauses, None));
     }
     if !request.resume {
-        let cut = |text: &str| text[..text.floor_char_boundary(TEXT_OCTETS_MAX)].to_owned();
+        let cut = |text: &str| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
         pauses.push(v1::ManualPause {
             until_ms: match request.for_ms {
                 0 => 0,
                 for_ms => now_ms.saturating_add(for_ms),
             },
-            actor: cut(&asked.actor),
-            reason: cut(&asked.reason),
-            ..asked.clone()
+            actor: cut(&requested.actor),
+            reason: cut(&requested.reason),
+            ..requested.clone()
         });
     }
     let stored = v1::ManualPauses { pauses };
     let body = Bytes::from(stored.encode_to_vec());
-    if stored.pauses.len() > PAUSES_MAX || body.len() > resource::document::BODY_OCTETS_MAX {
+    if stored.pauses.len() > PAUSES_MAX || body.len() > resource::document::BODY_BYTES_MAX {
         return Err(format!(
             "there is no room for more pauses (at most {PAUSES_MAX}, in 32 KiB); resume some, or pause a whole tenant or class"
         ));
@@ -87,12 +87,12 @@ pub(crate) fn decide(
 
 #[cfg(test)]
 mod tests {
-    use replica::wire::config::put_asked;
+    use replica::wire::config::put_from_request;
 
     use super::*;
 
     #[test]
-    fn a_pause_replaces_its_like_and_ends_by_time_or_by_a_resume() {
+    fn pause_is_replaced_expires_and_resumes() {
         let (mut all, mut revision) = (Configuration::default(), 0);
         let mut ask = |provider: &str, for_ms, resume, now_ms| {
             let pause = Some(v1::ManualPause {
@@ -104,11 +104,12 @@ mod tests {
                 for_ms,
                 resume,
             };
-            let (pauses, put) = decide(&all, &request, now_ms)?;
+            let (pauses, put) = apply_request(&all, &request, now_ms)?;
             let is_changed = put.is_some();
             if let Some(put) = put {
                 revision += 1;
-                all.apply(revision, &put_asked(put).unwrap()).unwrap();
+                all.apply(revision, &put_from_request(put).unwrap())
+                    .unwrap();
             }
             let ends: Vec<u64> = pauses.iter().map(|pause| pause.until_ms).collect();
             Ok::<_, String>((is_changed, ends))

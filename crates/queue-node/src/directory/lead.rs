@@ -17,9 +17,9 @@ pub struct ControlLead {
 }
 
 impl Directory {
-    /// A node's replica of the control group was in this term after it was `asked`.
-    pub fn confirm_control(&self, node: u64, term: u64, asked: Instant) {
-        self.write(|i| i.control_terms.insert(node, (term, asked)));
+    /// A node's replica of the control group was in this term after it was `queried_at`.
+    pub fn confirm_control(&self, node: u64, term: u64, queried_at: Instant) {
+        self.write(|i| i.control_terms.insert(node, (term, queried_at)));
     }
 
     /// `None`: this node does not lead, as far as it knows.
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lead_is_confirmed_as_of_when_a_majority_of_voters_was_in_its_term() {
+    fn leadership_is_confirmed_by_majority_in_same_term() {
         let directory = Directory::new(1, bytes::Bytes::new(), 1);
         directory.set_voters(CONTROL_GROUP, vec![1, 2, 3]);
         directory.set_leader(CONTROL_GROUP, 7, 1);

@@ -1,11 +1,11 @@
 //! What people, programs and the control group ask of a node.
 
-use leader::Piece;
+use leader::BodyPiece;
 use proto::v1;
 use tokio::sync::oneshot;
 
 /// What a person or a program asks of one shard.
-pub enum Question {
+pub enum ShardRequest {
     /// See `Admin.Summary`.
     Summary(v1::SummaryRequest, oneshot::Sender<v1::SummaryResponse>),
     /// See `Admin.List`.
@@ -15,11 +15,11 @@ pub enum Question {
     /// See `Admin.Act`.
     Act(v1::ActRequest, oneshot::Sender<v1::ActResponse>),
     /// One of the above, limited to a tenant's mail.
-    OfTenant(String, Box<Question>),
+    OfTenant(String, Box<ShardRequest>),
     /// Where a range of a body lies; an error text when there is none.
     Locate(
         v1::FetchRequest,
-        oneshot::Sender<Result<Vec<Piece>, String>>,
+        oneshot::Sender<Result<Vec<BodyPiece>, String>>,
     ),
 }
 
@@ -47,12 +47,12 @@ pub enum MembersCall {
     /// See `Admin.SetReplicationFactor`.
     SetFactor(u32, oneshot::Sender<v1::ChangeMembersResponse>),
     /// See `Admin.Upgrade`.
-    Upgrade(UpgradeAsked, oneshot::Sender<v1::ChangeMembersResponse>),
+    Upgrade(UpgradeCommand, oneshot::Sender<v1::ChangeMembersResponse>),
 }
 
 /// What a person wants of a new version of the stored format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum UpgradeAsked {
+pub enum UpgradeCommand {
     /// To know how it stands.
     Status,
     /// This is to become of it.

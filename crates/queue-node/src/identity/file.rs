@@ -13,7 +13,7 @@ use super::{Identity, StoreState};
 const NAME: &str = "IDENTITY";
 const FIRST_LINE: &str = "postroad store identity, version 1";
 /// More than any identity has, bytes: a peer is one line of some fifty.
-const MOST_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub struct Lock {
 
 impl Lock {
     /// Locks a directory, which is made when it does not exist.
-    pub fn take(dir: &Path) -> Result<Self, DirError> {
+    pub fn acquire(dir: &Path) -> Result<Self, DirError> {
         let path = dir.join("LOCK");
         let io = |source| DirError::Io {
             path: path.clone(),
@@ -68,7 +68,7 @@ impl Lock {
     }
 
     /// Locks a directory that is only read, perhaps on a file system that is read-only since it met an error.
-    pub fn take_to_read(dir: &Path) -> Result<Self, DirError> {
+    pub fn acquire_read_only(dir: &Path) -> Result<Self, DirError> {
         let path = dir.join("LOCK");
         let file = fs::File::open(&path).map_err(|source| DirError::Io { path, source })?;
         Self::on(dir, file)
@@ -99,7 +99,7 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io(error)),
         };
-        let mut bytes = vec![0; file.size().map_err(io)?.min(MOST_BYTES) as usize];
+        let mut bytes = vec![0; file.size().map_err(io)?.min(MAX_FILE_BYTES) as usize];
         let read = file.read_at(&mut bytes, 0).map_err(io)?;
         let damaged = |what: String| DirError::Damaged {
             path: path.clone(),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_is_read() -> Result<(), String> {
+    fn identity_round_trips() -> Result<(), String> {
         let member = Identity {
             state: StoreState::Member,
             ..identity()
@@ -284,10 +284,10 @@ mod tests {
     #[test]
     fn a_directory_has_one_owner() -> Result<(), Box<dyn std::error::Error>> {
         let dir = tempfile::tempdir()?;
-        let lock = Lock::take(dir.path())?;
-        assert!(matches!(Lock::take(dir.path()), Err(DirError::InUse(_))));
+        let lock = Lock::acquire(dir.path())?;
+        assert!(matches!(Lock::acquire(dir.path()), Err(DirError::InUse(_))));
         drop(lock);
-        Lock::take(dir.path())?;
+        Lock::acquire(dir.path())?;
         Ok(())
     }
 

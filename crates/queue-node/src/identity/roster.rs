@@ -15,7 +15,7 @@ use super::file::{DirError, replace};
 
 const NAME: &str = "NODES";
 /// More than the largest cluster needs, bytes.
-const MOST_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Who there is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Roster {
 
     fn read(disk: &dyn Disk, dir: &Path) -> Option<Roster> {
         let file = disk.open(&dir.join(NAME)).ok()?;
-        let mut bytes = vec![0; file.size().ok()?.min(MOST_BYTES) as usize];
+        let mut bytes = vec![0; file.size().ok()?.min(MAX_FILE_BYTES) as usize];
         let read = file.read_at(&mut bytes, 0).ok()?;
         let (sum, body) = bytes[..read].split_first_chunk()?;
         if u32::from_le_bytes(*sum) != crc32c::crc32c(body) {
@@ -71,7 +71,7 @@ mod tests {
     use wal::SimDisk;
 
     #[test]
-    fn what_is_damaged_is_forgotten_and_what_is_whole_comes_back() -> Result<(), DirError> {
+    fn roster_round_trips_and_ignores_corruption() -> Result<(), DirError> {
         let disk = SimDisk::new(1 << 20, 7);
         let dir = Path::new("/data");
         assert_eq!(Roster::load(&disk, dir), Roster::default());

@@ -31,7 +31,11 @@ pub struct Introduction {
 
 impl Introduction {
     /// What a store with this identity says, started with these arguments.
-    pub fn of(identity: &Identity, replication_factor: u32, initial_cluster: &str) -> Self {
+    pub fn from_identity(
+        identity: &Identity,
+        replication_factor: u32,
+        initial_cluster: &str,
+    ) -> Self {
         Self {
             cluster: identity.cluster,
             node: identity.node,
@@ -118,7 +122,7 @@ fn may_start_with(own: &Introduction, address_of: u64, other: &Introduction) -> 
             other.node
         )),
         (StoreState::Member, Some(recorded)) if *recorded == own.incarnation => Ok(()),
-        (StoreState::Member, Some(_)) => Err(took_part(own.node)),
+        (StoreState::Member, Some(_)) => Err(reused_id_message(own.node)),
         (StoreState::Member, None) => Err(format!(
             "node {} is a member of a cluster that began without node {}; start this node with --initial-cluster-state \
              existing to join it",
@@ -128,7 +132,7 @@ fn may_start_with(own: &Introduction, address_of: u64, other: &Introduction) -> 
 }
 
 /// Answers a node that introduces itself: None, or why it is refused. The asking node exits with that text.
-pub fn answer(own: &Introduction, asking: &Introduction) -> Option<String> {
+pub fn check_introduction(own: &Introduction, asking: &Introduction) -> Option<String> {
     let refused = if asking.cluster != own.cluster {
         Err(other_cluster(own, asking))
     } else if asking.node == own.node && asking.incarnation != own.incarnation {
@@ -139,7 +143,7 @@ pub fn answer(own: &Introduction, asking: &Introduction) -> Option<String> {
     } else {
         match (own.state, own.known.get(&asking.node)) {
             (StoreState::Member, Some(recorded)) if *recorded != asking.incarnation => {
-                Err(took_part(asking.node))
+                Err(reused_id_message(asking.node))
             }
             (StoreState::Member, None)
                 if asking.state == StoreState::Starting && asking.node != own.node =>
@@ -210,7 +214,7 @@ fn other_cluster(own: &Introduction, other: &Introduction) -> String {
     )
 }
 
-fn took_part(node: u64) -> String {
+fn reused_id_message(node: u64) -> String {
     format!(
         "node {node} already took part with another data directory; replace it with a new id: remove node {node} from the \
          cluster, then start a node with an id that was never used, an empty directory and --initial-cluster-state existing"

@@ -7,18 +7,20 @@ const INITIAL: [u64; 3] = [1, 2, 3];
 
 /// Nodes that are up, by id, as they would introduce themselves.
 #[derive(Default)]
-struct Town {
+struct TestCluster {
     up: BTreeMap<u64, Introduction>,
     disks: u128,
 }
 
-impl Town {
+impl TestCluster {
     /// Starts a node on an empty directory.
-    fn starts(&mut self, node: u64) {
+    fn start_node(&mut self, node: u64) {
         self.disks += 1;
         let identity = Identity::starting(CLUSTER, node, self.disks, 16);
-        self.up
-            .insert(node, Introduction::of(&identity, 3, "1=a:1,2=b:1,3=c:1"));
+        self.up.insert(
+            node,
+            Introduction::from_identity(&identity, 3, "1=a:1,2=b:1,3=c:1"),
+        );
     }
 
     fn change(&mut self, node: u64, change: impl FnMut(&mut Introduction)) {
@@ -26,7 +28,7 @@ impl Town {
     }
 
     /// The node asks all that are up, and does what follows. A refusal by the one asked ends it as well.
-    fn asks(&mut self, node: u64) -> FirstStart {
+    fn bootstrap(&mut self, node: u64) -> FirstStart {
         let own = self.up[&node].clone();
         let others: BTreeMap<u64, Introduction> = self
             .up
@@ -34,7 +36,10 @@ impl Town {
             .filter(|(id, _)| **id != node)
             .map(|(id, other)| (*id, other.clone()))
             .collect();
-        if let Some(text) = others.values().find_map(|other| answer(other, &own)) {
+        if let Some(text) = others
+            .values()
+            .find_map(|other| check_introduction(other, &own))
+        {
             return FirstStart::Refuse { text };
         }
         let decided = first_start(&own, &INITIAL, &others);
@@ -48,20 +53,20 @@ impl Town {
     }
 
     fn becomes_member(&mut self, node: u64) -> bool {
-        matches!(self.asks(node), FirstStart::BecomeMember { .. })
+        matches!(self.bootstrap(node), FirstStart::BecomeMember { .. })
     }
 
     fn refused(&mut self, node: u64) -> String {
-        match self.asks(node) {
+        match self.bootstrap(node) {
             FirstStart::Refuse { text } => text,
             other => panic!("node {node} is not refused: {other:?}"),
         }
     }
 }
 
-fn three_members() -> Town {
-    let mut town = Town::default();
-    INITIAL.iter().for_each(|node| town.starts(*node));
+fn three_members() -> TestCluster {
+    let mut town = TestCluster::default();
+    INITIAL.iter().for_each(|node| town.start_node(*node));
     INITIAL
         .iter()
         .for_each(|node| assert!(town.becomes_member(*node), "node {node}"));
@@ -76,25 +81,25 @@ fn three_that_start_at_once_become_members() {
 
 #[test]
 fn nobody_takes_part_before_all_have_been_seen() {
-    let mut town = Town::default();
-    town.starts(1);
-    assert_eq!(town.asks(1), FirstStart::Wait { asking: vec![2, 3] });
-    town.starts(3);
-    assert_eq!(town.asks(1), FirstStart::Wait { asking: vec![2] });
-    town.starts(2);
+    let mut town = TestCluster::default();
+    town.start_node(1);
+    assert_eq!(town.bootstrap(1), FirstStart::Wait { asking: vec![2, 3] });
+    town.start_node(3);
+    assert_eq!(town.bootstrap(1), FirstStart::Wait { asking: vec![2] });
+    town.start_node(2);
     assert!(town.becomes_member(1));
 }
 
 #[test]
-fn one_that_crashed_midway_goes_on_with_its_directory() {
-    let mut town = Town::default();
-    INITIAL.iter().for_each(|node| town.starts(*node));
+fn bootstrap_resumes_after_crash() {
+    let mut town = TestCluster::default();
+    INITIAL.iter().for_each(|node| town.start_node(*node));
     assert!(town.becomes_member(1));
     // Node 2 crashes with its identity written: the same incarnation comes back, and node 1 recorded it.
     let node = town.up.remove(&2);
     assert!(
         town.up[&3].state == StoreState::Starting
-            && town.asks(3) == FirstStart::Wait { asking: vec![2] }
+            && town.bootstrap(3) == FirstStart::Wait { asking: vec![2] }
     );
     town.up.extend(node.map(|node| (2, node)));
     assert!(town.becomes_member(2));
@@ -104,7 +109,7 @@ fn one_that_crashed_midway_goes_on_with_its_directory() {
 #[test]
 fn an_emptied_directory_started_with_the_same_arguments_is_refused() {
     let mut town = three_members();
-    town.starts(2);
+    town.start_node(2);
     let text = town.refused(2);
     assert!(
         text.contains("node 2 already took part") && text.contains("new id"),
@@ -120,19 +125,19 @@ fn an_emptied_directory_started_with_the_same_arguments_is_refused() {
 }
 
 #[test]
-fn a_directory_lost_before_its_node_took_part_is_refused_by_those_who_recorded_it() {
-    let mut town = Town::default();
-    INITIAL.iter().for_each(|node| town.starts(*node));
+fn replaced_directory_is_rejected_once_recorded() {
+    let mut town = TestCluster::default();
+    INITIAL.iter().for_each(|node| town.start_node(*node));
     assert!(town.becomes_member(1));
-    town.starts(3);
+    town.start_node(3);
     assert!(town.refused(3).contains("node 3 already took part"));
 }
 
 #[test]
 fn a_directory_lost_while_all_are_starting_is_replaced() {
-    let mut town = Town::default();
-    INITIAL.iter().for_each(|node| town.starts(*node));
-    town.starts(3);
+    let mut town = TestCluster::default();
+    INITIAL.iter().for_each(|node| town.start_node(*node));
+    town.start_node(3);
     INITIAL
         .iter()
         .for_each(|node| assert!(town.becomes_member(*node)));
@@ -141,9 +146,9 @@ fn a_directory_lost_while_all_are_starting_is_replaced() {
 
 #[test]
 fn an_emptied_directory_waits_while_the_others_are_down() {
-    let mut town = Town::default();
-    town.starts(2);
-    assert_eq!(town.asks(2), FirstStart::Wait { asking: vec![1, 3] });
+    let mut town = TestCluster::default();
+    town.start_node(2);
+    assert_eq!(town.bootstrap(2), FirstStart::Wait { asking: vec![1, 3] });
 }
 
 #[test]
@@ -158,9 +163,9 @@ fn members_meet_again_after_a_restart() {
 }
 
 #[test]
-fn a_single_node_needs_nobody() {
+fn single_node_bootstraps_alone() {
     let identity = Identity::starting(CLUSTER, 1, 5, 4);
-    let own = Introduction::of(&identity, 1, "1=a:1");
+    let own = Introduction::from_identity(&identity, 1, "1=a:1");
     let decided = first_start(&own, &[1], &BTreeMap::new());
     assert_eq!(
         decided,
@@ -173,8 +178,8 @@ fn a_single_node_needs_nobody() {
 #[test]
 fn different_arguments_are_refused_with_both_values() {
     let told = |change: fn(&mut Introduction)| {
-        let mut town = Town::default();
-        INITIAL.iter().for_each(|node| town.starts(*node));
+        let mut town = TestCluster::default();
+        INITIAL.iter().for_each(|node| town.start_node(*node));
         town.change(3, change);
         let by_three = town.refused(3);
         let own = town.up[&1].clone();
@@ -194,8 +199,8 @@ fn different_arguments_are_refused_with_both_values() {
 
 #[test]
 fn an_address_that_another_node_answers_is_refused() {
-    let mut town = Town::default();
-    INITIAL.iter().for_each(|node| town.starts(*node));
+    let mut town = TestCluster::default();
+    INITIAL.iter().for_each(|node| town.start_node(*node));
     let heard = BTreeMap::from([(2, town.up[&3].clone())]);
     let decided = first_start(&town.up[&1], &INITIAL, &heard);
     assert!(matches!(decided, FirstStart::Refuse { text } if text.contains("answered by node 3")));
@@ -204,7 +209,7 @@ fn an_address_that_another_node_answers_is_refused() {
 #[test]
 fn a_node_that_nobody_knows_is_refused() {
     let mut town = three_members();
-    town.starts(4);
+    town.start_node(4);
     assert!(town.refused(4).contains("existing"));
     let decided = first_start(&town.up[&4], &INITIAL, &BTreeMap::new());
     assert!(
@@ -216,7 +221,7 @@ fn a_node_that_nobody_knows_is_refused() {
 fn a_second_store_under_the_same_id_is_refused() {
     let mut town = three_members();
     let one = town.up[&1].clone();
-    town.starts(1);
-    assert!(answer(&one, &town.up[&1]).is_some_and(|text| text.contains("two stores")));
-    assert_eq!(answer(&one, &one), None);
+    town.start_node(1);
+    assert!(check_introduction(&one, &town.up[&1]).is_some_and(|text| text.contains("two stores")));
+    assert_eq!(check_introduction(&one, &one), None);
 }

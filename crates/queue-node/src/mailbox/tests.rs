@@ -98,7 +98,7 @@ fn an_event_that_arrives_while_a_sender_works_is_handled_afterwards() {
 
 /// Otherwise it would sleep without a timeout, and Raft would get no more ticks.
 #[test]
-fn the_thread_is_woken_when_a_sender_returns_the_worker_that_it_waits_for() {
+fn returning_worker_wakes_waiting_thread() {
     let it = Started::new();
     let ((release, until), mailbox) = (channel(), it.mailbox.clone());
     thread::spawn(move || mailbox.handle(Event::Block(until)));
@@ -111,7 +111,7 @@ fn the_thread_is_woken_when_a_sender_returns_the_worker_that_it_waits_for() {
 }
 
 #[test]
-fn the_thread_keeps_a_time_that_was_set_in_a_senders_round() {
+fn timer_set_in_inline_round_fires() {
     let it = Started::new();
     it.mailbox.handle(Event::Again(Duration::from_millis(5)));
     assert_eq!(it.next(), (None, it.own.thread().id()));
@@ -147,7 +147,7 @@ fn after_the_end_waiting_and_later_events_are_dropped() {
     let it = Started::new();
     let ((waiting, first), (later, second)) = (channel(), channel());
     it.mailbox.put(Event::Stop);
-    (1..BURST).for_each(|n| it.mailbox.put(Event::Number(n)));
+    (1..MAX_EVENTS_PER_ROUND).for_each(|n| it.mailbox.put(Event::Number(n)));
     it.mailbox.handle(Event::Block(first));
     assert_eq!(it.own.join().unwrap(), Ok(()));
     it.mailbox.handle(Event::Block(second));

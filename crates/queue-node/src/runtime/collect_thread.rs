@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use queue::control::group_of;
 use replica::collect::{
-    BodyIndex, BodyReader, CollectConfig, CollectError, CollectEvent, Collector, Moves, OnDamage,
-    Pace, Scrub, Step,
+    BodyIndex, BodyReader, ByteThrottle, CollectConfig, CollectError, CollectEvent, Collector,
+    MoveBatch, OnDamage, Scrubber, Step,
 };
 use replica::state::StoredBodies;
 use wal::Segments;
 
-use super::Mender;
+use super::BodyRepairer;
 use super::recover::Recovered;
 use crate::event::{Mailboxes, RaftEvent, StateEvent};
 
@@ -24,7 +24,7 @@ use crate::event::{Mailboxes, RaftEvent, StateEvent};
 const IDLE: Duration = Duration::from_millis(500);
 
 /// How often metrics are set.
-const LOOK: Duration = Duration::from_secs(2);
+const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the thread holds.
 pub struct CollectThread {
@@ -40,9 +40,9 @@ pub struct CollectThread {
 /// What changes while it runs.
 struct Progress {
     begun: Instant,
-    pace: Pace,
-    scrub: Scrub,
-    next_look: Instant,
+    pace: ByteThrottle,
+    scrub: Scrubber,
+    next_metrics_update: Instant,
     idle: bool,
     copied: u64,
     scrubbed: u64,
@@ -55,7 +55,7 @@ impl CollectThread {
         mail: Receiver<CollectEvent>,
         to: Mailboxes,
         health: super::Health,
-        mender: Mender,
+        mender: BodyRepairer,
         index: Arc<StoredBodies>,
     ) -> (CollectThread, BodyReader) {
         let store = &recovered.state.store;
@@ -81,9 +81,9 @@ impl CollectThread {
     pub fn run(mut self) {
         let mut progress = Progress {
             begun: Instant::now(),
-            pace: Pace::default(),
-            scrub: Scrub::default(),
-            next_look: Instant::now(),
+            pace: ByteThrottle::default(),
+            scrub: Scrubber::default(),
+            next_metrics_update: Instant::now(),
             idle: false,
             copied: 0,
             scrubbed: 0,
@@ -102,7 +102,7 @@ impl CollectThread {
                 match next {
                     Ok(event) => {
                         progress.idle = false;
-                        if !self.take(event, &progress) {
+                        if !self.handle_event(event, &progress) {
                             return;
                         }
                     }
@@ -117,11 +117,11 @@ impl CollectThread {
         }
     }
 
-    fn take(&mut self, event: CollectEvent, progress: &Progress) -> bool {
+    fn handle_event(&mut self, event: CollectEvent, progress: &Progress) -> bool {
         match event {
             CollectEvent::Durable { moves, live } => {
                 let now_ms = progress.begun.elapsed().as_millis() as u64;
-                self.collector.durable(moves, live, now_ms);
+                self.collector.on_durable(moves, live, now_ms);
             }
             CollectEvent::Stop => return false,
         }
@@ -134,12 +134,12 @@ impl CollectThread {
         if progress.pace.wait(now_us).is_zero() {
             let step = self.collector.step(now_us / 1_000)?;
             progress.idle = matches!(step, Step::Idle | Step::NoRoom(_));
-            self.tell(step);
+            self.dispatch_step(step);
             let copied = self.collector.copied_bytes - progress.copied;
             progress.copied = self.collector.copied_bytes;
             metrics::counter!("postroad_collect_copied_bytes_total").increment(copied);
-            if !self.pressed() {
-                progress.pace.did(copied, self.config.rate, now_us);
+            if !self.under_disk_pressure() {
+                progress.pace.record(copied, self.config.rate, now_us);
             }
         }
         if progress.scrub.wait(now_us).is_zero() {
@@ -152,7 +152,7 @@ impl CollectThread {
                      then replace it"
                 );
                 metrics::counter!("postroad_scrub_damaged_segments_total").increment(1);
-                self.collector.suspect(segment);
+                self.collector.flag_corrupt(segment);
                 progress.idle = false;
             }
             let read = progress.scrub.read_bytes - progress.scrubbed;
@@ -160,44 +160,46 @@ impl CollectThread {
             metrics::counter!("postroad_scrub_read_bytes_total").increment(read);
         }
         let now = Instant::now();
-        if now >= progress.next_look {
-            progress.next_look = now + LOOK;
-            self.look(now_us / 1_000);
+        if now >= progress.next_metrics_update {
+            progress.next_metrics_update = now + METRICS_INTERVAL;
+            self.update_metrics(now_us / 1_000);
         }
         Ok(())
     }
 
-    fn tell(&self, step: Step) {
+    fn dispatch_step(&self, step: Step) {
         match step {
             Step::Idle | Step::Worked { .. } => {}
-            Step::Moved(moves) | Step::NoRoom(moves) => self.moved(moves, self.pressed()),
+            Step::Moved(moves) | Step::NoRoom(moves) => {
+                self.moved(moves, self.under_disk_pressure())
+            }
             Step::Examined { moves, damages } => {
                 damages.iter().for_each(|damage| (self.on_damage)(damage));
                 if let Some(moves) = moves {
-                    self.moved(moves, self.pressed());
+                    self.moved(moves, self.under_disk_pressure());
                 }
             }
         }
     }
 
-    fn moved(&self, moves: Moves, hurry: bool) {
+    fn moved(&self, moves: MoveBatch, hurry: bool) {
         let _ = self.to.state.send(StateEvent::Moved { moves, hurry });
     }
 
     /// Is room short, so that nothing is spared and nobody waits?
-    fn pressed(&self) -> bool {
+    fn under_disk_pressure(&self) -> bool {
         let disk = self.health.disk();
-        disk.full || disk.percent > replica::collect::PRESSED_PERCENT
+        disk.full || disk.percent > replica::collect::DISK_PRESSURE_PERCENT
     }
 
-    fn look(&self, now_ms: u64) {
-        let look = self.collector.look(now_ms);
+    fn update_metrics(&self, now_ms: u64) {
+        let look = self.collector.stats(now_ms);
         self.health.set_space(look.space);
         for (generation, ratio) in look.ratio {
             metrics::gauge!("postroad_log_live_ratio", "generation" => generation.to_string())
                 .set(ratio);
         }
-        for reason in replica::collect::REASONS {
+        for reason in replica::collect::RETENTION_REASONS {
             let age = look.pinned.get(reason).copied().unwrap_or(0);
             metrics::gauge!("postroad_log_pinned_segment_age_seconds", "reason" => reason)
                 .set(age as f64 / 1_000.0);

@@ -7,7 +7,7 @@ mod list;
 mod upgrade;
 
 pub use calls::not_leader;
-pub use declared::put_elsewhere;
+pub use declared::redirect_put;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,11 +28,11 @@ use replica::node::{Ack, Committed, Proposal};
 use replica::state::GroupState;
 
 /// A proposal of which nothing was heard is made again after this.
-const PROPOSE_AGAIN: Duration = Duration::from_secs(2);
+const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// How often the leader looks at nodes and groups and plans: its thread has mail to see to, and every look goes through all
 /// groups and nodes.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const PLANNING_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What a control group is made with, now or when this node is given a replica of it.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ pub struct ControlSettings {
     /// What is declared, for the services.
     pub config_broadcaster: ConfigBroadcaster,
     /// Versions of the state machine that this program says it knows.
-    pub known: u32,
+    pub supported_version: u32,
     /// How long a version that every node knows waits until it comes into force.
     pub upgrade_after: Duration,
 }
@@ -73,7 +73,7 @@ pub struct Control {
     settings: ControlSettings,
     leads: Option<u64>,
     ready: bool,
-    next_look: Instant,
+    next_planning: Instant,
     proposed: BTreeMap<ProposalKind, Instant>,
     wall_ms: u64,
     /// Tickets whose entries are committed and not yet applied.
@@ -86,7 +86,7 @@ pub struct Control {
     pass: compare::Pass,
     gate: UpgradeGate,
     /// What the programs of this group's voters know, at the last look.
-    voters_know: u32,
+    min_voter_version: u32,
 }
 
 impl Control {
@@ -99,18 +99,18 @@ impl Control {
         settings: ControlSettings,
     ) -> Result<Control, replica::wire::log::WireError> {
         let state = replica::wire::control::state_from_bytes(&rows.blob())?;
-        declared::check_version(&state, settings.known)?;
+        declared::check_version(&state, settings.supported_version)?;
         let recovered = declared::recover(&rows)?;
         settings.config_broadcaster.write(|all| *all = recovered);
         Ok(Control {
             rows,
             state,
             gate: UpgradeGate::new(settings.upgrade_after),
-            voters_know: 0,
+            min_voter_version: 0,
             settings,
             leads: None,
             ready: false,
-            next_look: Instant::now(),
+            next_planning: Instant::now(),
             proposed: BTreeMap::new(),
             wall_ms: 0,
             by_index: BTreeMap::new(),
@@ -131,7 +131,7 @@ impl Control {
         directory: &Directory,
     ) -> Result<(), replica::wire::log::WireError> {
         self.state = replica::wire::control::state_from_bytes(&rows.blob())?;
-        declared::check_version(&self.state, self.settings.known)?;
+        declared::check_version(&self.state, self.settings.supported_version)?;
         let recovered = declared::recover(&rows)?;
         self.settings
             .config_broadcaster
@@ -142,7 +142,7 @@ impl Control {
     }
 
     /// This replica's part changed.
-    pub fn role(&mut self, leads: bool, term: u64, wall_ms: u64) {
+    pub fn on_role_change(&mut self, leads: bool, term: u64, wall_ms: u64) {
         self.leads = leads.then_some(term);
         self.wall_ms = wall_ms;
         self.proposed.clear();
@@ -173,7 +173,7 @@ impl Control {
     }
 
     /// A proposal that has no known index.
-    pub fn failed(&mut self, ticket: Ticket) {
+    pub fn on_proposal_failed(&mut self, ticket: Ticket) {
         self.waiting.remove(&ticket);
         self.puts.remove(&ticket);
         self.proposed.clear();
@@ -191,8 +191,8 @@ impl Control {
             return;
         }
         if !context.is_empty() && entry.kind == wal::EntryKind::Normal {
-            match replica::wire::control::decode(&context, self.settings.known) {
-                Ok(ControlCommand::PutConfig(put)) => self.put_applied(entry.index, &put),
+            match replica::wire::control::decode(&context, self.settings.supported_version) {
+                Ok(ControlCommand::PutConfig(put)) => self.apply_put(entry.index, &put),
                 Ok(ControlCommand::VerifyDigest { from, rows }) => {
                     self.proposed.remove(&ProposalKind::Digest);
                     self.digest(entry.index, (&from, rows), directory, health);
@@ -202,7 +202,7 @@ impl Control {
                     self.answer(entry.index, &effects);
                 }
                 Err(error) => {
-                    health.stop_for_good(&format!(
+                    health.stop_permanently(&format!(
                         "entry {} of the control group: {error}",
                         entry.index
                     ));
@@ -258,7 +258,7 @@ impl Control {
                 ControlEffect::Refused { node, why } => {
                     let own = *node == self.settings.own;
                     if own && matches!(command, ControlCommand::AnnounceNode { .. }) {
-                        health.stop_for_good(&why.to_string());
+                        health.stop_permanently(&why.to_string());
                     } else {
                         tracing::warn!(node, %why, "the control group refused a change to a node");
                     }
@@ -269,7 +269,7 @@ impl Control {
                 ControlEffect::AlreadyCreated(_)
                 | ControlEffect::Added { .. }
                 | ControlEffect::Leaving { .. }
-                | ControlEffect::Rested { .. } => {}
+                | ControlEffect::LeadershipPauseChanged { .. } => {}
             }
         }
         self.rows
@@ -285,11 +285,11 @@ impl Control {
     }
 
     /// What the leader proposes: the cluster itself first, then what nodes say of themselves, then where groups go.
-    pub fn run(&mut self, now: Instant, wall_ms: u64, members_know: u32) -> Vec<Proposal> {
-        if !self.ready || self.leads.is_none() || now < self.next_look {
+    pub fn run(&mut self, now: Instant, wall_ms: u64, min_voter_version: u32) -> Vec<Proposal> {
+        if !self.ready || self.leads.is_none() || now < self.next_planning {
             return Vec::new();
         }
-        self.next_look = now + LOOK_EVERY;
+        self.next_planning = now + PLANNING_INTERVAL;
         self.wall_ms = wall_ms;
         let commands = match self.state.cluster {
             None => {
@@ -300,10 +300,10 @@ impl Control {
                 vec![(ProposalKind::Create, create)]
             }
             Some(_) => {
-                self.controller.look(&self.state, now);
+                self.controller.update_settled(&self.state, now);
                 self.publish_orders(now);
                 let mut commands = self.announcements();
-                commands.extend(self.raise_version(members_know, now));
+                commands.extend(self.raise_version(min_voter_version, now));
                 commands.extend(self.compare(now));
                 let pending = |what| self.proposed.contains_key(&what);
                 let moves = self.controller.moves(&self.state, &pending, now, wall_ms);
@@ -314,7 +314,7 @@ impl Control {
         let mut proposals = Vec::new();
         for (what, command) in commands {
             let before = self.proposed.get(&what);
-            if before.is_some_and(|at| now < *at + PROPOSE_AGAIN) {
+            if before.is_some_and(|at| now < *at + PROPOSAL_RETRY_DELAY) {
                 continue;
             }
             self.proposed.insert(what, now);
@@ -327,9 +327,14 @@ impl Control {
     }
 
     /// A node answered, or did not.
-    pub fn heard(&mut self, node: u64, report: Result<Box<v1::SteerReport>, String>, now: Instant) {
+    pub fn on_node_report(
+        &mut self,
+        node: u64,
+        report: Result<Box<v1::SteerReport>, String>,
+        now: Instant,
+    ) {
         if self.leads.is_some() {
-            self.controller.hear(node, report, now);
+            self.controller.record_report(node, report, now);
         }
     }
 

@@ -16,23 +16,23 @@ use tokio::sync::watch;
 
 use crate::config::{Config, Error, InitialState};
 use crate::identity::{
-    ClusterId, Contact, FirstStart, Identity, Introduction, Lock, Roster, StoreState, answer,
-    first_start,
+    ClusterId, Contact, FirstStart, Identity, Introduction, Lock, Roster, StoreState,
+    check_introduction, first_start,
 };
 use crate::peer::Sender;
 use wal::RealDisk;
 
 /// Pause between rounds of introductions while a node starts.
-const ASK_AGAIN: Duration = Duration::from_millis(300);
+const BOOTSTRAP_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// First nodes that are started together find each other within this time; a wait that is longer is worth a line of the log.
-const START_TOGETHER: Duration = Duration::from_secs(5);
+const BOOTSTRAP_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Pause between rounds once it takes part.
-const INTRODUCE_AGAIN: Duration = Duration::from_secs(5);
+const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A node that has answered is left out of the rounds for so long: each costs a TLS handshake, and one that starts anew introduces itself.
-const ANSWER_HOLDS: Duration = Duration::from_secs(60);
+const INTRODUCTION_TTL: Duration = Duration::from_secs(60);
 
 /// An introduction that is not answered within this time counts as not heard.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,12 +43,12 @@ pub struct Handshake {
     inner: Arc<Mutex<Inner>>,
     settings: Arc<Settings>,
     seen_nodes: SeenNodes,
-    news: Arc<watch::Sender<News>>,
+    news: Arc<watch::Sender<MembershipUpdate>>,
 }
 
 /// What the control group's leader said of the nodes, as far as it concerns this one.
 #[derive(Clone, Debug, Default)]
-pub struct News {
+pub struct MembershipUpdate {
     /// Who there is; empty while nobody said so.
     pub roster: Roster,
     /// Not empty: this node has no place in the cluster, and why.
@@ -79,8 +79,8 @@ fn machine(config: &Config) -> String {
     if !config.machine.is_empty() {
         return config.machine.clone();
     }
-    let said = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    said.unwrap_or_default().trim().to_owned()
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    boot_id.unwrap_or_default().trim().to_owned()
 }
 
 impl SeenNodes {
@@ -107,7 +107,7 @@ impl Handshake {
     /// [`Error::Identity`]: another process has it, it is damaged, or it belongs to another node or cluster.
     pub fn open(config: &Config) -> Result<Handshake, Error> {
         let failed = |e: crate::identity::DirError| Error::Identity(e.to_string());
-        let lock = Lock::take(&config.dir).map_err(failed)?;
+        let lock = Lock::acquire(&config.dir).map_err(failed)?;
         let identity = match Identity::load(&RealDisk, &config.dir).map_err(failed)? {
             Some(identity) if identity.state != StoreState::Starting => {
                 check_own(identity, config)?
@@ -143,7 +143,7 @@ impl Handshake {
             process: rand::random(),
             _lock: lock,
         };
-        let news = News {
+        let news = MembershipUpdate {
             roster: Roster::load(&RealDisk, &config.dir),
             refused: String::new(),
         };
@@ -193,11 +193,13 @@ impl Handshake {
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
         let mut heard = BTreeMap::new();
         // They are started one after the other.
-        let missing = proto::outage::Outage::new(START_TOGETHER);
+        let missing = proto::outage::Outage::new(BOOTSTRAP_LOG_THRESHOLD);
         loop {
             let own = self.own();
             match first_start(&own, &initial, &heard) {
-                FirstStart::BecomeMember { known } => return self.take_part(config, known).await,
+                FirstStart::BecomeMember { known } => {
+                    return self.persist_membership(config, known).await;
+                }
                 FirstStart::Refuse { text } => return Err(Error::Refused(text)),
                 FirstStart::Wait { asking } => {
                     for node in asking {
@@ -209,14 +211,14 @@ impl Handshake {
                                 heard.insert(node, introduction);
                             }
                             Err(Error::Refused(text)) => return Err(Error::Refused(text)),
-                            Err(error) if missing.goes_on(Instant::now()) => {
+                            Err(error) if missing.record_failure(Instant::now()) => {
                                 tracing::info!(node, address, %error, "waiting for the other nodes of --initial-cluster");
                             }
                             Err(_) => {}
                         }
                     }
                     if heard.len() + 1 < initial.len() {
-                        tokio::time::sleep(ASK_AGAIN).await;
+                        tokio::time::sleep(BOOTSTRAP_RETRY_INTERVAL).await;
                     }
                 }
             }
@@ -225,13 +227,13 @@ impl Handshake {
 
     /// From now on this store has given promises. The log is begun before that is said, so that a member without a log is
     /// known to have lost its disk.
-    pub(super) async fn take_part(
+    pub(super) async fn persist_membership(
         &self,
         config: &Config,
         known: BTreeMap<u64, u128>,
     ) -> Result<(), Error> {
         let (config, incarnation) = (config.clone(), self.incarnation());
-        tokio::task::spawn_blocking(move || super::recover::begin(&config, incarnation))
+        tokio::task::spawn_blocking(move || super::recover::initialize_log(&config, incarnation))
             .await
             .map_err(|e| Error::Recovered(format!("beginning the log failed: {e}")))??;
         let mut inner = self.lock();
@@ -246,10 +248,10 @@ impl Handshake {
     }
 
     /// Tells the others again and again who this node is; a refusal is logged, and this node's frames are dropped.
-    pub async fn repeat(self, config: Config) {
+    pub async fn run_introductions(self, config: Config) {
         let mut answered: BTreeMap<(u64, String), Instant> = BTreeMap::new();
         loop {
-            answered.retain(|_, at| at.elapsed() < ANSWER_HOLDS);
+            answered.retain(|_, at| at.elapsed() < INTRODUCTION_TTL);
             for other in self.addresses(&config) {
                 let (node, address) = (other.0, &other.1);
                 if node == config.node || answered.contains_key(&other) {
@@ -263,7 +265,7 @@ impl Handshake {
                     Err(_) => {}
                 }
             }
-            tokio::time::sleep(INTRODUCE_AGAIN).await;
+            tokio::time::sleep(INTRODUCTION_INTERVAL).await;
         }
     }
 
@@ -280,7 +282,7 @@ impl Handshake {
             let channel = endpoint
                 .connect_with_connector(connector)
                 .await
-                .map_err(|e| heard(proto::causes(&e)))?;
+                .map_err(|e| heard(proto::format_error_chain(&e)))?;
             let mut client = PeerClient::new(channel);
             client
                 .introduce(self.to_wire())
@@ -303,7 +305,7 @@ impl Handshake {
     pub fn answer(&self, wire: &v1::Introduction) -> v1::Introduction {
         let mut own = self.to_wire();
         match from_wire(wire) {
-            Ok(asking) => match answer(&self.own(), &asking) {
+            Ok(asking) => match check_introduction(&self.own(), &asking) {
                 Some(refusal) => own.refusal = refusal,
                 None => match self.removed(&asking) {
                     Some(refusal) => own.refusal = refusal,
@@ -367,7 +369,7 @@ impl Handshake {
 
     fn own(&self) -> Introduction {
         let inner = self.lock();
-        Introduction::of(
+        Introduction::from_identity(
             &inner.identity,
             self.settings.replication_factor,
             &self.settings.initial_cluster,

@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use replica::collect::Space;
+use replica::collect::SpaceUsage;
 use tokio::sync::watch;
-use wal::DiskUse;
+use wal::DiskUsage;
 
-use crate::digests::Judgement;
+use crate::digests::DigestComparison;
 
 /// Shared by all threads of a node.
 #[derive(Clone)]
@@ -15,8 +15,8 @@ pub struct Health {
     reopen: Arc<std::sync::atomic::AtomicBool>,
     quarantined: Arc<std::sync::atomic::AtomicBool>,
     over_budget: Arc<std::sync::atomic::AtomicBool>,
-    disk: Arc<Mutex<DiskUse>>,
-    space: Arc<Mutex<Space>>,
+    disk: Arc<Mutex<DiskUsage>>,
+    space: Arc<Mutex<SpaceUsage>>,
 }
 
 impl Health {
@@ -33,7 +33,7 @@ impl Health {
     }
 
     /// The replica node stops for good: its groups close, nothing more is sent. The first such reason stands.
-    pub fn stop_for_good(&self, reason: &str) {
+    pub fn stop_permanently(&self, reason: &str) {
         self.stop(reason, false);
     }
 
@@ -58,13 +58,13 @@ impl Health {
     }
 
     /// What a comparison of rows with the other replicas came to. `true`: this node stops, and must not start again.
-    pub fn judge(&self, group: u32, judgement: &Judgement) -> bool {
+    pub fn handle_digest_comparison(&self, group: u32, judgement: &DigestComparison) -> bool {
         let count = |what| {
             metrics::counter!("postroad_digests_differ_total", "who" => what).increment(1);
         };
         match judgement {
-            Judgement::Fine => {}
-            Judgement::OtherDiffers { index, node } => {
+            DigestComparison::Fine => {}
+            DigestComparison::OtherDiffers { index, node } => {
                 count("other");
                 tracing::error!(
                     group,
@@ -73,7 +73,7 @@ impl Health {
                     "the rows of another node's replica differ from those of the majority; it stops when it hears of that"
                 );
             }
-            Judgement::Split { index } => {
+            DigestComparison::Split { index } => {
                 count("split");
                 tracing::error!(
                     group,
@@ -82,11 +82,11 @@ impl Health {
                      copies of all data directories, and find out which one is right before anything is deleted"
                 );
             }
-            Judgement::OwnDiffers { index, with } => {
+            DigestComparison::OwnDiffers { index, with } => {
                 count("own");
                 self.quarantined
                     .store(true, std::sync::atomic::Ordering::Relaxed);
-                self.stop_for_good(&format!(
+                self.stop_permanently(&format!(
                     "at entry {index} of group {group} this replica's rows differ from those of nodes {with:?}, which \
                      agree: its state machine has drifted, or its metadata are damaged. It must not serve again: start a \
                      node with a new node id and an empty data directory in its place, and keep this directory for \
@@ -130,22 +130,22 @@ impl Health {
     }
 
     /// What the log thread saw last.
-    pub fn set_disk(&self, disk: DiskUse) {
+    pub fn set_disk(&self, disk: DiskUsage) {
         *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = disk;
     }
 
     /// What the collector saw last.
-    pub fn set_space(&self, space: Space) {
+    pub fn set_space(&self, space: SpaceUsage) {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
     }
 
     /// What the collector saw last.
-    pub fn space(&self) -> Space {
+    pub fn space(&self) -> SpaceUsage {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What the log thread saw last.
-    pub fn disk(&self) -> DiskUse {
+    pub fn disk(&self) -> DiskUsage {
         *self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -163,9 +163,9 @@ mod tests {
     /// A failed fsync while a snapshot was installed: the log said that it stops for good, the installation that it opens again,
     /// and it was opened again.
     #[test]
-    fn an_end_for_good_counts_whatever_else_wants_to_open_again() {
+    fn permanent_stop_overrides_reopen() {
         let health = Health::new();
-        health.stop_for_good("fsync");
+        health.stop_permanently("fsync");
         health.reopen("no room");
         assert_eq!(health.stopped().as_deref(), Some("fsync"));
         assert!(!health.wants_reopen());
@@ -173,8 +173,8 @@ mod tests {
         let health = Health::new();
         health.reopen("no room");
         assert!(health.wants_reopen());
-        health.stop_for_good("fsync");
-        health.stop_for_good("another");
+        health.stop_permanently("fsync");
+        health.stop_permanently("another");
         assert_eq!(health.stopped().as_deref(), Some("fsync"));
         assert!(!health.wants_reopen());
     }

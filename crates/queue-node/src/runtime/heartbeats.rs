@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_of_each_group_and_peer_leaves_at_the_beat_and_nothing_else_waits() {
+    fn holds_only_newest_heartbeat_per_group_and_peer() {
         let mut heartbeats = Heartbeats::default();
         let urgent = [MsgAppend, MsgAppendResponse, MsgRequestVote].map(|kind| message(kind, 2, 0));
         let mut messages = vec![message(MsgHeartbeat, 2, 7), message(MsgHeartbeat, 3, 7)];

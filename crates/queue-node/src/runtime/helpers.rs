@@ -10,7 +10,7 @@ use super::Health;
 use crate::config::Error;
 
 /// How long a node that ends waits for threads that still use its store: less than it waits for all of its threads.
-const HELPERS_END: Duration = Duration::from_secs(15);
+const HELPER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The helpers of one node. Cheap to clone.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub struct Helper {
 
 impl Helper {
     /// The node ends, or has failed: stop soon.
-    pub fn must_end(&self) -> bool {
+    pub fn should_stop(&self) -> bool {
         self.closing.load(Ordering::Relaxed) || self.health.stopped().is_some()
     }
 }
@@ -68,7 +68,7 @@ impl Helpers {
 
     /// Waits for those that are told to end. `false`: some still hold the store. Blocking.
     pub fn wait(&self) -> bool {
-        let until = Instant::now() + HELPERS_END;
+        let until = Instant::now() + HELPER_SHUTDOWN_TIMEOUT;
         while Arc::strong_count(&self.0.alive) > 1 {
             if Instant::now() >= until {
                 return false;
@@ -105,7 +105,7 @@ pub fn spawn(
     impl Drop for Guard {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                self.1.stop_for_good(&format!(
+                self.1.stop_permanently(&format!(
                     "the {} thread panicked; its message stands above in the log",
                     self.0
                 ));
@@ -130,7 +130,7 @@ mod tests {
 
     /// A flush that panicked left the node with a state that is never flushed again, and nobody was told.
     #[test]
-    fn a_helper_that_panics_takes_its_node_with_it() {
+    fn helper_panic_stops_node() {
         let health = Health::new();
         let helpers = Helpers::new(health.clone());
         helpers
@@ -148,7 +148,7 @@ mod tests {
         let (done, ended) = (Arc::new(AtomicBool::new(false)), helpers.clone());
         let told = done.clone();
         let body = move |helper: &Helper| {
-            while !helper.must_end() {
+            while !helper.should_stop() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             std::thread::sleep(Duration::from_millis(50));

@@ -9,12 +9,12 @@ use queue::Rows;
 use tokio::task::JoinHandle;
 
 use super::Threads;
-use super::recover::State;
+use super::recover::RecoveredState;
 use crate::config::Config;
 use crate::event::LogEvent;
 
 /// Opens the history of the recovered replicas. Entries that are applied again bring back what it lost in a crash. Blocking.
-pub(super) fn open(config: &Config, state: &mut State) -> Arc<History> {
+pub(super) fn open(config: &Config, state: &mut RecoveredState) -> Arc<History> {
     let applied: BTreeMap<u32, u64> = state
         .shards
         .iter()
@@ -33,12 +33,12 @@ impl Threads {
     /// Starts the history's background work.
     pub fn start_history_upkeep(&self, config: &Config) -> JoinHandle<()> {
         let (log, health) = (self.log.clone(), self.health.clone());
-        let disk = move |octets: u64| {
-            let _ = log.send(LogEvent::HistoryBytes(octets));
+        let disk = move |bytes: u64| {
+            let _ = log.send(LogEvent::HistoryBytes(bytes));
             let disk = health.disk();
             Disk {
                 limit: disk.limit,
-                room: disk.room_for_mail(),
+                available: disk.room_for_mail(),
             }
         };
         let history = self.history.clone();

@@ -10,12 +10,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use replica::node::FetchEntry;
-use replica::state::SegmentLive;
-use wal::{DiskUse, GONE, Location, LogReader, LogWriter, Segments, WriteError, WriteTask};
+use replica::state::SegmentLiveData;
+use wal::{
+    DiskUsage, Location, LogReader, LogWriter, REMOVED_REPLICA, Segments, WriteError, WriteTask,
+};
 
 use crate::directory::Directory;
 use crate::event::{LogEvent, Mailboxes, RaftEvent, StateEvent};
-use crate::runtime::Mender;
+use crate::runtime::BodyRepairer;
 
 /// Octets that one call of the writer takes at most: a second buffer's worth fills while it flushes.
 const WRITE_BYTES_MAX: usize = 4 << 20;
@@ -45,9 +47,9 @@ pub struct LogThread {
     pub to: Mailboxes,
     pub directory: Directory,
     pub health: super::Health,
-    pub mender: Mender,
+    pub mender: BodyRepairer,
     /// What lives in each segment, as of the last durable flush of the state.
-    pub live: BTreeMap<u64, SegmentLive>,
+    pub live: BTreeMap<u64, SegmentLiveData>,
     /// Index up to which each replica's rows are durable, by the same flush.
     pub applied: BTreeMap<u32, u64>,
     /// What lives, or what is truncated, changed since segments were released.
@@ -55,9 +57,9 @@ pub struct LogThread {
     /// Log that is kept for lagging followers, if it is said: octets.
     pub budget: Option<u64>,
     /// How long a write may find no room before the replica node closes and opens again.
-    pub patience: Duration,
+    pub no_space_timeout: Duration,
     /// How fast it may write, if that is said.
-    pub pace: Option<Pace>,
+    pub pace: Option<WriteThrottle>,
     /// When entries or bodies were last written.
     pub written_at: Instant,
     /// Octets of the disk that the metadata store uses.
@@ -68,24 +70,24 @@ pub struct LogThread {
 
 /// A device that is given so many octets a second, and no more: each write takes its time. Nothing is saved up, so that
 /// whoever shares the device never sees a burst.
-pub struct Pace {
+pub struct WriteThrottle {
     per_second: NonZeroU64,
     free_at: Instant,
 }
 
-impl Pace {
+impl WriteThrottle {
     /// A device that is free now.
-    pub fn new(per_second: NonZeroU64) -> Pace {
+    pub fn new(per_second: NonZeroU64) -> WriteThrottle {
         let free_at = Instant::now();
-        Pace {
+        WriteThrottle {
             per_second,
             free_at,
         }
     }
 
     /// When a write that began at `begun` is over: no sooner than the ones before it and its own octets take.
-    fn over_at(&mut self, begun: Instant, octets: usize) -> Instant {
-        let micros = octets as u64 * 1_000_000 / self.per_second;
+    fn completion_time(&mut self, begun: Instant, bytes: usize) -> Instant {
+        let micros = bytes as u64 * 1_000_000 / self.per_second;
         self.free_at = self.free_at.max(begun) + Duration::from_micros(micros);
         self.free_at
     }
@@ -114,7 +116,7 @@ impl LogThread {
             };
             match self.mail.recv_timeout(pause) {
                 Ok(event) => {
-                    if !self.take(event, &mut waiting) {
+                    if !self.handle_event(event, &mut waiting) {
                         return self.finish(waiting);
                     }
                 }
@@ -122,7 +124,7 @@ impl LogThread {
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             while let Ok(event) = self.mail.try_recv() {
-                if !self.take(event, &mut waiting) {
+                if !self.handle_event(event, &mut waiting) {
                     return self.finish(waiting);
                 }
             }
@@ -132,7 +134,7 @@ impl LogThread {
             let now = Instant::now();
             if now >= next_scan {
                 next_scan = now + DISK_SCAN;
-                self.look_at_disk();
+                self.update_disk_metrics();
             }
             let waits = blocked.as_ref().is_some_and(|blocked| now < blocked.again);
             let written = if waiting.is_empty() || waits {
@@ -147,7 +149,7 @@ impl LogThread {
                 Ok(true) => blocked = None,
                 Ok(false) => {
                     let since = blocked.map_or(now, |blocked| blocked.since);
-                    if now >= since + self.patience {
+                    if now >= since + self.no_space_timeout {
                         self.reopen();
                     }
                     let again = now + NO_SPACE_PAUSE;
@@ -161,7 +163,7 @@ impl LogThread {
         }
     }
 
-    fn take(&mut self, event: LogEvent, waiting: &mut VecDeque<WriteTask>) -> bool {
+    fn handle_event(&mut self, event: LogEvent, waiting: &mut VecDeque<WriteTask>) -> bool {
         match event {
             LogEvent::Write(tasks) => waiting.extend(tasks),
             LogEvent::Truncated { group, index, term } => {
@@ -173,24 +175,24 @@ impl LogThread {
                 self.applied = applied;
                 self.may_release = true;
             }
-            LogEvent::Gone(replica) => {
+            LogEvent::ReplicaRemoved(replica) => {
                 waiting.retain(|task| task.group != replica);
-                self.segments.set_truncated(replica, GONE);
+                self.segments.set_truncated(replica, REMOVED_REPLICA);
                 self.may_release = true;
             }
             LogEvent::Fetch { group, id, entries } => self.fetch(group, id, &entries),
-            LogEvent::Mend {
+            LogEvent::RepairBody {
                 replica,
                 index,
                 from,
                 data,
-            } => self.mend(replica, index, from, data),
+            } => self.rewrite_body(replica, index, from, data),
             LogEvent::Unpin(pins) => {
                 pins.into_iter().for_each(|pin| self.segments.unpin(pin));
                 self.may_release = true;
             }
             LogEvent::Bodies {
-                who,
+                pin_owner: who,
                 replica,
                 bodies,
                 reply,
@@ -202,11 +204,11 @@ impl LogThread {
                         let segments = locations.iter().map(|location| location.segment);
                         self.segments.pin(who, segments);
                     }
-                    Err(error) => self.tell(error),
+                    Err(error) => self.report_if_fatal(error),
                 }
                 let _ = reply.send(written);
             }
-            LogEvent::OtherBytes(bytes) => {
+            LogEvent::MetadataBytes(bytes) => {
                 self.metadata_bytes = bytes;
                 self.segments.set_other_bytes(bytes + self.history_bytes);
             }
@@ -238,14 +240,14 @@ impl LogThread {
             match self.writer.write(&batch) {
                 Ok(written) => {
                     if let Some(pace) = &mut self.pace {
-                        let over = pace.over_at(begun, bytes);
+                        let over = pace.completion_time(begun, bytes);
                         thread::sleep(over.saturating_duration_since(Instant::now()));
                     }
                     metrics::histogram!("postroad_log_flush_seconds").record(begun.elapsed());
                     metrics::counter!("postroad_log_bytes_total").increment(bytes as u64);
                     self.to.raft.handle(RaftEvent::Persisted(written));
                     // At once: what comes before the next scan could take the room that is kept for settles.
-                    self.look_at_room();
+                    self.check_disk_full();
                 }
                 Err(WriteError::NoSpace { written, unwritten }) => {
                     if !written.is_empty() {
@@ -301,7 +303,7 @@ impl LogThread {
                 let whole = reader
                     .read_entry(entry.location, group, entry.index)
                     .map(|e| (e.context, e.data))
-                    .or_else(|error| mender.entry_instead(group, &entry, &error));
+                    .or_else(|error| mender.fetch_entry_blocking(group, &entry, &error));
                 match whole {
                     Ok((context, data)) => read.push((entry.index, context, data)),
                     Err(error) => {
@@ -330,7 +332,7 @@ impl LogThread {
     }
 
     /// Writes a body again that came from another replica. Its segment is pinned until the durable state refers to it.
-    fn mend(&mut self, replica: u32, index: u64, from: Location, data: bytes::Bytes) {
+    fn rewrite_body(&mut self, replica: u32, index: u64, from: Location, data: bytes::Bytes) {
         match self.write_bodies(replica, &[(index, data)]) {
             Ok(written) => {
                 let Some(to) = written.first().copied() else {
@@ -338,7 +340,7 @@ impl LogThread {
                 };
                 let pin = self.mender.next_pin();
                 self.segments.pin(pin, [to.segment]);
-                let _ = self.to.state.send(StateEvent::Mended {
+                let _ = self.to.state.send(StateEvent::BodyRepaired {
                     replica,
                     index,
                     from,
@@ -347,7 +349,7 @@ impl LogThread {
                 });
             }
             // Without room it stays damaged, and is tried again.
-            Err(error) => self.tell(&error),
+            Err(error) => self.report_if_fatal(&error),
         }
     }
 
@@ -362,7 +364,7 @@ impl LogThread {
     }
 
     /// What failed for good ends the node, whoever asked for the write.
-    fn tell(&self, error: &WriteError) {
+    fn report_if_fatal(&self, error: &WriteError) {
         if let Some(reason) = fatal(error) {
             self.to.raft.send(RaftEvent::Failed(reason));
         }
@@ -377,8 +379,8 @@ impl LogThread {
     }
 
     /// From time to time: room, and what the log keeps for those that lag.
-    fn look_at_disk(&mut self) {
-        let disk = self.look_at_room();
+    fn update_disk_metrics(&mut self) {
+        let disk = self.check_disk_full();
         metrics::gauge!("postroad_disk_used_bytes").set(disk.used as f64);
         metrics::gauge!("postroad_disk_limit_bytes").set(disk.limit as f64);
         let lives = |segment| self.live.get(&segment).map_or(0, |live| live.bytes);
@@ -390,7 +392,7 @@ impl LogThread {
     }
 
     /// Whether the disk is full: told to whoever takes mail.
-    fn look_at_room(&mut self) -> DiskUse {
+    fn check_disk_full(&mut self) -> DiskUsage {
         let disk = self.segments.disk();
         if self.directory.own_full() != disk.full {
             if disk.full {

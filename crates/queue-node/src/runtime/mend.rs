@@ -23,8 +23,8 @@ use tonic::transport::Channel;
 use super::{Handshake, Helpers};
 use crate::config::Config;
 use crate::peer;
-use leader::Piece;
-use replica::collect::{Unread, edge_digest};
+use leader::BodyPiece;
+use replica::collect::{BodyReadError, edge_digest};
 use replica::node::FetchEntry;
 use replica::state::StoredBodies;
 use wal::{Location, LogReader, ReadError};
@@ -37,14 +37,14 @@ pub const DAMAGED_MAX: usize = 65_536;
 pub const FETCHES_AT_ONCE: usize = 4;
 
 /// A replica that does not answer a fetch within this time is passed by.
-const ANSWER: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pins of repairs are numbered from here, beyond those of others.
 const FIRST_PIN: u64 = 1 << 62;
 
 /// Fetches what this disk does not give back. Shared.
 #[derive(Clone)]
-pub struct Mender {
+pub struct BodyRepairer {
     inner: Arc<Inner>,
 }
 
@@ -54,7 +54,7 @@ struct Inner {
     config: Config,
     tokio: tokio::runtime::Handle,
     channels: Mutex<BTreeMap<(u64, String), Channel>>,
-    asking: Semaphore,
+    fetch_permits: Semaphore,
     /// (group, index) of each, and where.
     damaged: Mutex<BTreeMap<(u32, u64), Location>>,
     found: Notify,
@@ -72,7 +72,7 @@ struct Fetched {
     data: Bytes,
 }
 
-impl Mender {
+impl BodyRepairer {
     /// For the node that `handshake` identifies, with the log and the durable rows that it mends. Called within tokio.
     pub fn new(
         handshake: Handshake,
@@ -80,7 +80,7 @@ impl Mender {
         reader: LogReader,
         rows: &Arc<StoredBodies>,
         helpers: Helpers,
-    ) -> Mender {
+    ) -> BodyRepairer {
         let inner = Inner {
             reader,
             rows: Arc::downgrade(rows),
@@ -90,12 +90,12 @@ impl Mender {
             config,
             tokio: tokio::runtime::Handle::current(),
             channels: Mutex::default(),
-            asking: Semaphore::new(FETCHES_AT_ONCE),
+            fetch_permits: Semaphore::new(FETCHES_AT_ONCE),
             damaged: Mutex::default(),
             found: Notify::new(),
             next_pin: AtomicU64::new(FIRST_PIN),
         };
-        Mender {
+        BodyRepairer {
             inner: Arc::new(inner),
         }
     }
@@ -132,20 +132,20 @@ impl Mender {
     ///
     /// # Errors
     /// A text: the segment was recycled, which is no damage, or nobody has it.
-    pub async fn piece_instead(
+    pub async fn fetch_piece(
         &self,
         group: u32,
-        piece: &Piece,
-        unread: &Unread,
+        piece: &BodyPiece,
+        unread: &BodyReadError,
     ) -> Result<Bytes, String> {
-        let Unread { location, error } = unread;
+        let BodyReadError { location, error } = unread;
         if matches!(error, ReadError::Recycled { .. }) {
             return Err(error.to_string());
         }
         // Where it was read last: the collector may have moved it since the piece was made.
         self.report(group, piece.index, *location);
         let fetched = self.fetch(group, piece.index, *location, None).await;
-        let data = fetched.map_err(|why| format!("{error}; {why}"))?.data;
+        let data = fetched.map_err(|reason| format!("{error}; {reason}"))?.data;
         let range = usize::try_from(piece.offset)
             .ok()
             .zip(usize::try_from(piece.length).ok())
@@ -159,22 +159,22 @@ impl Mender {
     /// The same from a thread that may block.
     ///
     /// # Errors
-    /// See [`Mender::piece_instead`].
-    pub fn piece_instead_blocking(
+    /// See [`BodyRepairer::fetch_piece`].
+    pub fn fetch_piece_blocking(
         &self,
         group: u32,
-        piece: &Piece,
-        unread: &Unread,
+        piece: &BodyPiece,
+        unread: &BodyReadError,
     ) -> Result<Bytes, String> {
         let tokio = &self.inner.tokio;
-        tokio.block_on(self.piece_instead(group, piece, unread))
+        tokio.block_on(self.fetch_piece(group, piece, unread))
     }
 
     /// A whole entry for a follower that lags, from another replica. Blocks; for a thread of its own.
     ///
     /// # Errors
-    /// See [`Mender::piece_instead`].
-    pub fn entry_instead(
+    /// See [`BodyRepairer::fetch_piece`].
+    pub fn fetch_entry_blocking(
         &self,
         group: u32,
         entry: &FetchEntry,
@@ -186,7 +186,7 @@ impl Mender {
         self.report(group, entry.index, entry.location);
         let whole = self.fetch(group, entry.index, entry.location, Some(entry.term));
         let fetched = self.inner.tokio.block_on(whole);
-        let fetched = fetched.map_err(|why| format!("{error}; {why}"))?;
+        let fetched = fetched.map_err(|reason| format!("{error}; {reason}"))?;
         Ok((fetched.context, fetched.data))
     }
 
@@ -195,7 +195,7 @@ impl Mender {
     ///
     /// # Errors
     /// A text: nobody has it.
-    pub fn body_instead_blocking(
+    pub fn fetch_body_blocking(
         &self,
         group: u32,
         index: u64,
@@ -205,7 +205,7 @@ impl Mender {
         self.report(group, index, location);
         let whole = self.fetch(group, index, location, None);
         let fetched = self.inner.tokio.block_on(whole);
-        let fetched = fetched.map_err(|why| format!("{error}; {why}"))?;
+        let fetched = fetched.map_err(|reason| format!("{error}; {reason}"))?;
         Ok(fetched.data)
     }
 
@@ -217,12 +217,12 @@ impl Mender {
         location: Location,
         whole: Option<u64>,
     ) -> Result<Fetched, String> {
-        self.fetch_but_from(&BTreeSet::new(), group, index, location, whole)
+        self.fetch_excluding(&BTreeSet::new(), group, index, location, whole)
             .await
     }
 
     /// The same, and not those nodes whose answer was of no use.
-    async fn fetch_but_from(
+    async fn fetch_excluding(
         &self,
         refused: &BTreeSet<u64>,
         group: u32,
@@ -230,17 +230,17 @@ impl Mender {
         location: Location,
         whole: Option<u64>,
     ) -> Result<Fetched, String> {
-        let _permit = self.inner.asking.acquire().await;
-        let mut said = Vec::new();
+        let _permit = self.inner.fetch_permits.acquire().await;
+        let mut failures = Vec::new();
         for (node, address) in self.others() {
             if refused.contains(&node) {
-                said.push(format!("node {node}: has other octets than the edge took"));
+                failures.push(format!("node {node}: has other octets than the edge took"));
                 continue;
             }
-            let asked = self.ask(node, &address, group, index, whole.is_some());
-            let answer = match tokio::time::timeout(ANSWER, asked).await {
+            let asked = self.request_entry(node, &address, group, index, whole.is_some());
+            let answer = match tokio::time::timeout(FETCH_TIMEOUT, asked).await {
                 Err(_) => Err("no answer".to_owned()),
-                Ok(answer) => answer.and_then(|it| fits(group, it, location, whole)),
+                Ok(answer) => answer.and_then(|it| validate_response(group, it, location, whole)),
             };
             match answer {
                 Ok((context, data)) => {
@@ -251,12 +251,15 @@ impl Mender {
                         data,
                     });
                 }
-                Err(why) => said.push(format!("node {node}: {why}")),
+                Err(reason) => failures.push(format!("node {node}: {reason}")),
             }
         }
-        match said.is_empty() {
+        match failures.is_empty() {
             true => Err("there is no other replica to fetch it from".to_owned()),
-            false => Err(format!("no other replica gives it ({})", said.join("; "))),
+            false => Err(format!(
+                "no other replica gives it ({})",
+                failures.join("; ")
+            )),
         }
     }
 
@@ -269,7 +272,7 @@ impl Mender {
             .collect()
     }
 
-    async fn ask(
+    async fn request_entry(
         &self,
         node: u64,
         address: &str,
@@ -323,7 +326,7 @@ impl Mender {
 }
 
 /// The answer's octets, when they are those of the entry that lies at `location`.
-fn fits(
+fn validate_response(
     group: u32,
     answer: v1::FetchEntryResponse,
     location: Location,
@@ -343,7 +346,7 @@ fn fits(
         return Err("its entry is another one".to_owned());
     }
     let edge = edge_digest(group, &answer.context);
-    if edge.is_some_and(|edge| !edge.is_of(&answer.data)) {
+    if edge.is_some_and(|edge| !edge.matches(&answer.data)) {
         return Err("its body is not the one that the edge took".to_owned());
     }
     Ok((answer.context, answer.data))
@@ -372,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_entry_is_taken_for_a_damaged_one() {
+    fn fetch_response_must_match_entry() {
         let location = Location {
             segment: 1,
             offset: 0,
@@ -380,26 +383,26 @@ mod tests {
             data_len: 4,
         };
         let body = answer(0, b"", b"body");
-        assert!(fits(1, body.clone(), location, None).is_ok());
+        assert!(validate_response(1, body.clone(), location, None).is_ok());
         assert!(
-            fits(1, body, location, Some(5)).is_err(),
+            validate_response(1, body, location, Some(5)).is_err(),
             "no command in it"
         );
         let entry = answer(5, b"cmd", b"body");
-        assert!(fits(1, entry.clone(), location, Some(5)).is_ok());
+        assert!(validate_response(1, entry.clone(), location, Some(5)).is_ok());
         assert!(
-            fits(1, entry.clone(), location, Some(6)).is_err(),
+            validate_response(1, entry.clone(), location, Some(6)).is_err(),
             "of another term"
         );
-        assert!(fits(1, answer(5, b"cmd", b"longer"), location, None).is_err());
+        assert!(validate_response(1, answer(5, b"cmd", b"longer"), location, None).is_err());
         let flipped = v1::FetchEntryResponse {
             data: Bytes::from_static(b"bodx"),
             ..entry
         };
         assert!(
-            fits(1, flipped, location, None).is_err(),
+            validate_response(1, flipped, location, None).is_err(),
             "damaged on the way"
         );
-        assert!(fits(1, v1::FetchEntryResponse::default(), location, None).is_err());
+        assert!(validate_response(1, v1::FetchEntryResponse::default(), location, None).is_err());
     }
 }

@@ -30,10 +30,10 @@ use tokio::sync::watch;
 pub use handshake::{Handshake, SeenNodes};
 pub use health::Health;
 pub use helpers::{Helper, Helpers};
-pub use mend::{FETCHES_AT_ONCE, Mender, digest};
+pub use mend::{BodyRepairer, FETCHES_AT_ONCE, digest};
 pub use questions::read_piece;
 pub use snapshots::Snapshots;
-pub use state::account;
+pub use state::track_body_locations;
 pub use steer::SteerHandler;
 
 use crate::config::{Config, Error};
@@ -47,14 +47,14 @@ use replica::collect::{BodyReader, CollectEvent};
 
 /// How long leadership is given away before a node ends: a transfer takes milliseconds, and who cannot be told finds
 /// out by election.
-const HAND_OVER: Duration = Duration::from_millis(1_000);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Threads that do not end within this time hang in the disk: the process ends without them. Longer than the last flush
 /// of the state takes on a slow disk.
-const THREADS_END: Duration = Duration::from_secs(20);
+const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why the threads ended without an error.
-pub enum End {
+pub enum StopReason {
     Shutdown,
     Reopen,
 }
@@ -68,7 +68,7 @@ pub struct Threads {
     pub peers: Peers,
     pub orders: watch::Receiver<Option<Arc<control::Orders>>>,
     pub bodies: BodyReader,
-    pub mender: Mender,
+    pub mender: BodyRepairer,
     pub history: Arc<history_service::History>,
     pub log: mpsc::Sender<crate::event::LogEvent>,
     collect: mpsc::Sender<CollectEvent>,
@@ -83,7 +83,7 @@ impl Threads {
     pub async fn start(
         config: &Config,
         handshake: &Handshake,
-        patience: Duration,
+        no_space_timeout: Duration,
     ) -> Result<Threads, Error> {
         let raft = Mailbox::default();
         let (state, state_mail) = mpsc::channel();
@@ -101,7 +101,7 @@ impl Threads {
         directory.set_own_state_machine(config.state_machine);
         if config.upgrade_after.is_zero() {
             // Every node of the cluster has this program, so nothing is to be waited for.
-            directory.set_allowed(config.state_machine);
+            directory.set_allowed_version(config.state_machine);
         }
         let (recover_config, incarnation) = (config.clone(), handshake.incarnation());
         let recovered = tokio::task::spawn_blocking(move || {
@@ -113,10 +113,10 @@ impl Threads {
         })
         .await;
         let (history, recovered) =
-            recovered.map_err(|e| recover::panicked(config, &e.to_string()))??;
+            recovered.map_err(|e| recover::panic_error(config, &e.to_string()))??;
         let helpers = Helpers::new(health.clone());
         let stored = Arc::new(recovered.state.store.bodies());
-        let mender = Mender::new(
+        let mender = BodyRepairer::new(
             handshake.clone(),
             config.clone(),
             recovered.reader.clone(),
@@ -141,7 +141,7 @@ impl Threads {
             tickets: Arc::new(std::sync::atomic::AtomicU64::new(1)),
             orders: publish,
             config_broadcaster: ConfigBroadcaster::default(),
-            known: config.state_machine,
+            supported_version: config.state_machine,
             upgrade_after: config.upgrade_after,
         };
         let config_broadcaster = control_settings.config_broadcaster.clone();
@@ -184,15 +184,15 @@ impl Threads {
             ticks: ticks::Ticks::new(Instant::now()),
             heartbeats: heartbeats::Heartbeats::default(),
             applied: applied_mail,
-            stops: false,
+            stopping: false,
             state: state_outbox::StateOutbox::new(mail.state.clone()),
-            led: std::collections::BTreeSet::new(),
+            led_groups: std::collections::BTreeSet::new(),
             log: log.clone(),
             peers: peers.clone(),
             snapshots: snapshots.clone(),
             directory: directory.clone(),
             health: health.clone(),
-            full: std::collections::BTreeSet::new(),
+            disk_full_nodes: std::collections::BTreeSet::new(),
             replies: std::collections::HashMap::new(),
         };
         let log_thread = log_thread::LogThread {
@@ -208,8 +208,10 @@ impl Threads {
             applied: recovered.state.store.all_applied(),
             may_release: true,
             budget: config.retention.log_bytes,
-            pace: config.disk_bytes_per_second.map(log_thread::Pace::new),
-            patience,
+            pace: config
+                .disk_bytes_per_second
+                .map(log_thread::WriteThrottle::new),
+            no_space_timeout,
             written_at: Instant::now(),
             metadata_bytes: 0,
             history_bytes: 0,
@@ -237,7 +239,8 @@ impl Threads {
         let threads = vec![
             helpers::spawn("raft", &health, move || {
                 if raft_mail.run(raft_thread) == Err(Panicked) {
-                    raft_health.stop_for_good("Raft panicked; its message stands above in the log");
+                    raft_health
+                        .stop_permanently("Raft panicked; its message stands above in the log");
                 }
             })?,
             helpers::spawn("log", &health, move || log_thread.run())?,
@@ -272,10 +275,10 @@ impl Threads {
     }
 
     /// Gives leadership away when there is somebody to give it to, and waits for the threads.
-    pub async fn end(self, hand_over: bool) -> Result<End, Error> {
+    pub async fn shutdown(self, hand_over: bool) -> Result<StopReason, Error> {
         if hand_over && self.health.stopped().is_none() {
             self.mail.raft.send(RaftEvent::HandOver);
-            let until = Instant::now() + HAND_OVER;
+            let until = Instant::now() + LEADERSHIP_TRANSFER_TIMEOUT;
             while Instant::now() < until && self.directory.leads_any() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -294,7 +297,7 @@ impl Threads {
             let ended = helpers.wait();
             history.close() && ended
         });
-        let ended = match tokio::time::timeout(THREADS_END, joined).await {
+        let ended = match tokio::time::timeout(THREAD_SHUTDOWN_TIMEOUT, joined).await {
             // Helpers that still use the store stop nobody but its next life.
             Ok(helpers) => helpers.is_ok_and(|ended| ended) || !self.health.wants_reopen(),
             Err(_) => false,
@@ -306,9 +309,9 @@ impl Threads {
             return Err(Error::Stopped(self.health.stopped().unwrap_or(hangs)));
         }
         match self.health.stopped() {
-            Some(_) if self.health.wants_reopen() => Ok(End::Reopen),
+            Some(_) if self.health.wants_reopen() => Ok(StopReason::Reopen),
             Some(reason) => Err(Error::Stopped(reason)),
-            None => Ok(End::Shutdown),
+            None => Ok(StopReason::Shutdown),
         }
     }
 }

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_aside_stays_there_and_says_why() {
+    fn quarantine_persists_and_reports_reason() {
         let dir = tempfile::tempdir().expect("a directory");
         check(dir.path()).expect("nothing is wrong with it");
         mark(dir.path(), "its rows differ from those of nodes [2, 3]");

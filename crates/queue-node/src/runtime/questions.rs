@@ -6,31 +6,31 @@ pub mod tenant;
 use std::sync::mpsc::{Receiver, Sender};
 
 use bytes::{Bytes, BytesMut};
-use leader::Piece;
-use leader::{Pending, ShardRows};
+use leader::BodyPiece;
+use leader::{PendingHeaderRead, ShardRows};
 use proto::v1;
-use queue::view::{self, Filter, Shown, StateName};
-use queue::{Ending, Item, ItemId, Message, RecipientResult, State, Timestamp};
-use replica::collect::{BodyReader, Unread};
+use queue::view::{self, Filter, MessageDetails, StateName};
+use queue::{Item, ItemId, ItemState, Message, MessageOutcome, RecipientResult, Timestamp};
+use replica::collect::{BodyReadError, BodyReader};
 use replica::wire::log::{message_id, to_item_ref};
 
-use crate::event::{Question, StateEvent};
-use crate::runtime::Mender;
+use crate::event::{ShardRequest, StateEvent};
+use crate::runtime::BodyRepairer;
 pub use limited::LeaderView;
 
 /// Items or destinations of an answer when the request names no limit.
-const LIMIT_DEFAULT: usize = 1_000;
+const DEFAULT_PAGE_SIZE: usize = 1_000;
 
-impl Question {
+impl ShardRequest {
     /// The shard that it is about.
     pub fn shard(&self) -> u32 {
         match self {
-            Question::Summary(r, _) => r.shard,
-            Question::List(r, _) => r.shard,
-            Question::Show(r, _) => r.shard,
-            Question::Act(r, _) => r.shard,
-            Question::OfTenant(_, question) => question.shard(),
-            Question::Locate(r, _) => r.shard,
+            ShardRequest::Summary(r, _) => r.shard,
+            ShardRequest::List(r, _) => r.shard,
+            ShardRequest::Show(r, _) => r.shard,
+            ShardRequest::Act(r, _) => r.shard,
+            ShardRequest::OfTenant(_, question) => question.shard(),
+            ShardRequest::Locate(r, _) => r.shard,
         }
     }
 
@@ -40,42 +40,42 @@ impl Question {
             leader_address: leader_address.clone(),
         });
         match self {
-            Question::Summary(_, to) => drop(to.send(v1::SummaryResponse {
+            ShardRequest::Summary(_, to) => drop(to.send(v1::SummaryResponse {
                 not_leader,
                 ..Default::default()
             })),
-            Question::List(_, to) => drop(to.send(v1::ListResponse {
+            ShardRequest::List(_, to) => drop(to.send(v1::ListResponse {
                 not_leader,
                 ..Default::default()
             })),
-            Question::Show(_, to) => drop(to.send(v1::ShowResponse {
+            ShardRequest::Show(_, to) => drop(to.send(v1::ShowResponse {
                 not_leader,
                 ..Default::default()
             })),
-            Question::Act(_, to) => drop(to.send(v1::ActResponse {
+            ShardRequest::Act(_, to) => drop(to.send(v1::ActResponse {
                 not_leader,
                 ..Default::default()
             })),
-            Question::OfTenant(_, question) => question.not_leader(leader_address),
-            Question::Locate(_, to) => drop(to.send(Err(leader_address))),
+            ShardRequest::OfTenant(_, question) => question.not_leader(leader_address),
+            ShardRequest::Locate(_, to) => drop(to.send(Err(leader_address))),
         }
     }
 }
 
 /// Answers any question but Act and OfTenant.
-pub fn answer(question: Question, rows: &mut impl ShardRows, live: &LeaderView<'_>) {
+pub fn answer(question: ShardRequest, rows: &mut impl ShardRows, live: &LeaderView<'_>) {
     match question {
-        Question::Summary(request, to) => drop(to.send(summary(&request, rows, live))),
-        Question::List(request, to) => drop(to.send(list(&request, rows, live))),
-        Question::Show(request, to) => drop(to.send(show(&request, rows, live))),
-        Question::Locate(request, to) => drop(to.send(Ok(locate(&request, rows)))),
-        Question::Act(..) | Question::OfTenant(..) => {}
+        ShardRequest::Summary(request, to) => drop(to.send(summary(&request, rows, live))),
+        ShardRequest::List(request, to) => drop(to.send(list(&request, rows, live))),
+        ShardRequest::Show(request, to) => drop(to.send(show(&request, rows, live))),
+        ShardRequest::Locate(request, to) => drop(to.send(Ok(locate(&request, rows)))),
+        ShardRequest::Act(..) | ShardRequest::OfTenant(..) => {}
     }
 }
 
 fn limit(wanted: u32) -> usize {
     if wanted == 0 {
-        LIMIT_DEFAULT
+        DEFAULT_PAGE_SIZE
     } else {
         wanted as usize
     }
@@ -125,8 +125,8 @@ fn list(
     let time = |ms: u64| (ms > 0).then_some(Timestamp(ms));
     let filter = Filter {
         message: message_id(&wire.message).ok(),
-        sender: some(wire.sender).map(as_stored),
-        recipient: some(wire.recipient).map(as_stored),
+        sender: some(wire.sender).map(normalize_address),
+        recipient: some(wire.recipient).map(normalize_address),
         destination: some(wire.destination).map(|d| match mail::Host::parse(&d) {
             Ok(host) => host.destination(),
             Err(_) => mail::Destination::from_canonical(&d),
@@ -171,7 +171,7 @@ fn list(
 }
 
 /// An address as rows have it: people type U-labels and upper case. What is no address matches nothing.
-fn as_stored(address: String) -> String {
+fn normalize_address(address: String) -> String {
     mail::Mailbox::parse(&address, true).map_or(address, |mailbox| mailbox.to_string())
 }
 
@@ -183,19 +183,19 @@ fn item_summary(
     last: Option<&RecipientResult>,
     live: &LeaderView<'_>,
 ) -> v1::ItemSummary {
-    let waits = matches!(item.state, State::Waiting { .. });
+    let waits = matches!(item.state, ItemState::Waiting { .. });
     let pause = live.leader.item_pause(item, message).filter(|_| waits);
     let (paused_until, paused) = pause.unwrap_or_default();
     let (state, due_ms, reason) = match &item.state {
-        State::Waiting { due } if item.reason.is_empty() && item.lost > 0 => {
+        ItemState::Waiting { due } if item.reason.is_empty() && item.lost_attempts > 0 => {
             let lost = "the delivery node that had it ended, and did not say what became of it";
             ("Waiting", due.0, lost.to_owned())
         }
-        State::Waiting { due } => ("Waiting", due.0, why(item, last)),
-        State::Leased { deadline, .. } => ("Leased", deadline.0, why(item, last)),
-        State::Held { reason } => ("Held", 0, reason.to_string()),
-        State::Settled => {
-            let due = message.untold.map_or(0, |untold| untold.due.0);
+        ItemState::Waiting { due } => ("Waiting", due.0, deferral_reason(item, last)),
+        ItemState::Leased { deadline, .. } => ("Leased", deadline.0, deferral_reason(item, last)),
+        ItemState::Held { reason } => ("Held", 0, reason.to_string()),
+        ItemState::Settled => {
+            let due = message.pending_dsn.map_or(0, |untold| untold.due.0);
             let why = "its sender is told what became of it";
             ("Settled", due, why.to_owned())
         }
@@ -227,7 +227,7 @@ fn item_summary(
 }
 
 /// Why an item was not delivered, with the code where it is a reply, and with the host where that was no reply to the mail.
-fn why(item: &Item, last: Option<&RecipientResult>) -> String {
+fn deferral_reason(item: &Item, last: Option<&RecipientResult>) -> String {
     match last {
         None => item.reason.to_string(),
         Some(last) if last.code == 0 => last.text.to_string(),
@@ -248,12 +248,12 @@ fn show(
         return v1::ShowResponse::default();
     };
     match view::show(rows, id) {
-        Shown::Unknown => v1::ShowResponse::default(),
-        Shown::Finished(row) => {
+        MessageDetails::Unknown => v1::ShowResponse::default(),
+        MessageDetails::Finished(row) => {
             let finished = match row.ending {
-                Ending::Delivered => "delivered",
-                Ending::Failed => "failed",
-                Ending::Dropped => "dropped",
+                MessageOutcome::Delivered => "delivered",
+                MessageOutcome::Failed => "failed",
+                MessageOutcome::Dropped => "dropped",
             };
             v1::ShowResponse {
                 found: true,
@@ -261,7 +261,7 @@ fn show(
                 ..Default::default()
             }
         }
-        Shown::Live {
+        MessageDetails::Live {
             message,
             items,
             recipients,
@@ -291,7 +291,7 @@ fn show(
 }
 
 /// The pieces of a range of a body; empty when the message is gone.
-fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<Piece> {
+fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<BodyPiece> {
     let Ok(id) = message_id(&request.message) else {
         return Vec::new();
     };
@@ -312,7 +312,7 @@ fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<Piece> {
         let Some(location) = rows.locate(extent.index) else {
             return Vec::new();
         };
-        pieces.push(Piece {
+        pieces.push(BodyPiece {
             index: extent.index,
             location,
             offset: extent.offset + skip,
@@ -328,7 +328,11 @@ fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<Piece> {
 ///
 /// # Errors
 /// The message ended meanwhile, or the disk does not give it back; and where it should lie.
-pub fn read_piece(reader: &BodyReader, group: u32, piece: &Piece) -> Result<Bytes, Unread> {
+pub fn read_piece(
+    reader: &BodyReader,
+    group: u32,
+    piece: &BodyPiece,
+) -> Result<Bytes, BodyReadError> {
     let (offset, length) = (piece.offset as u32, piece.length as u32);
     reader.read_data(piece.location, group, piece.index, offset, length)
 }
@@ -336,28 +340,28 @@ pub fn read_piece(reader: &BodyReader, group: u32, piece: &Piece) -> Result<Byte
 /// Reads a body whole; what this disk does not give back comes from another replica.
 fn read_all(
     reader: &BodyReader,
-    mender: &Mender,
+    mender: &BodyRepairer,
     group: u32,
-    pieces: &[Piece],
+    pieces: &[BodyPiece],
 ) -> Result<Bytes, String> {
     let mut all = BytesMut::new();
     for piece in pieces {
         let read = read_piece(reader, group, piece)
-            .or_else(|unread| mender.piece_instead_blocking(group, piece, &unread))?;
+            .or_else(|unread| mender.fetch_piece_blocking(group, piece, &unread))?;
         all.extend_from_slice(&read);
     }
     Ok(all.freeze())
 }
 
 /// A header block that a report waits for: group, decision, and where the header lies.
-pub type HeaderRead = (u32, Pending, Vec<Piece>);
+pub type HeaderRead = (u32, PendingHeaderRead, Vec<BodyPiece>);
 
 /// The thread that reads header blocks, one after another: a burst of failures with an old backlog must not become a
 /// burst of threads. What waits is bounded by the settles that a node takes at once. A report without the header is
 /// better than none, so an error is logged and the decision goes on. Ends with the state thread.
 pub fn read_headers(
     reader: &BodyReader,
-    mender: &Mender,
+    mender: &BodyRepairer,
     from: &Receiver<HeaderRead>,
     to: &Sender<StateEvent>,
 ) {

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::Instant;
 
-use leader::{Failure, Ticket};
+use leader::{ProposalFailure, Ticket};
 use proto::v1;
 use proto::v1::AppendOutcome;
 use queue::control::{CONTROL_GROUP, group_of, node_of};
@@ -28,10 +28,10 @@ pub struct RaftThread {
     /// Group and index up to which the state thread has applied. It is read before each event and tick, and does not wake this thread.
     pub applied: Receiver<(u32, u64)>,
     /// This round is the last.
-    pub stops: bool,
+    pub stopping: bool,
     pub state: StateOutbox,
     /// The groups that this node leads.
-    pub led: BTreeSet<u32>,
+    pub led_groups: BTreeSet<u32>,
     pub log: Sender<LogEvent>,
     pub peers: Peers,
     pub snapshots: Snapshots,
@@ -40,7 +40,7 @@ pub struct RaftThread {
     /// Index up to which each group's rows are durable here: by the last flush of the state.
     pub durable: BTreeMap<u32, u64>,
     /// Nodes with a full disk.
-    pub full: BTreeSet<u64>,
+    pub disk_full_nodes: BTreeSet<u64>,
     /// Replies of proposals that are answered at commit.
     pub replies: HashMap<Ticket, AppendReply>,
 }
@@ -50,7 +50,7 @@ impl Worker<RaftEvent> for RaftThread {
         let overdue = self.ticks.overdue(Instant::now());
         (0..overdue).for_each(|_| self.tick());
         for event in events {
-            self.take(event);
+            self.handle_event(event);
         }
         let tick = self.ticks.due(Instant::now());
         if tick.is_some() {
@@ -67,7 +67,7 @@ impl Worker<RaftEvent> for RaftThread {
         if tick.is_some() || overdue > 0 {
             self.state.flush();
         }
-        if self.stops {
+        if self.stopping {
             self.stop();
             return ControlFlow::Break(());
         }
@@ -77,21 +77,21 @@ impl Worker<RaftEvent> for RaftThread {
 
 impl RaftThread {
     fn tick(&mut self) {
-        self.take_applied();
+        self.poll_applied();
         for group in self.groups.values_mut() {
             group.handle(Input::Tick);
         }
     }
 
-    fn take_applied(&mut self) {
+    fn poll_applied(&mut self) {
         while let Ok((group, index)) = self.applied.try_recv() {
             self.input(group, Input::Applied { index });
         }
     }
 
-    fn take(&mut self, event: RaftEvent) {
+    fn handle_event(&mut self, event: RaftEvent) {
         // First, because the state thread may have sent the event after it had applied.
-        self.take_applied();
+        self.poll_applied();
         match event {
             RaftEvent::Peer(messages) => {
                 for (group, message) in messages {
@@ -132,11 +132,11 @@ impl RaftThread {
             }
             RaftEvent::Full { node, full } => {
                 match full {
-                    true => self.full.insert(node),
-                    false => self.full.remove(&node),
+                    true => self.disk_full_nodes.insert(node),
+                    false => self.disk_full_nodes.remove(&node),
                 };
                 for group in self.groups.values_mut() {
-                    super::replicas::tell_full(group, node, full);
+                    super::replicas::set_disk_full(group, node, full);
                 }
             }
             RaftEvent::Create(group) => self.create(*group),
@@ -163,7 +163,7 @@ impl RaftThread {
             }
             RaftEvent::Snapshot { group, input } => match self.groups.contains_key(&group) {
                 true => self.input(group, Input::Snapshot(input)),
-                false => self.snapshots.ownerless(group, input),
+                false => self.snapshots.handle_orphaned(group, input),
             },
             RaftEvent::Status(reply) => {
                 let durable = |s: &GroupStatus| self.durable.get(&s.group).copied().unwrap_or(0);
@@ -179,10 +179,10 @@ impl RaftThread {
                 }
             }
             RaftEvent::Failed(reason) => {
-                self.health.stop_for_good(&reason);
-                self.stops = true;
+                self.health.stop_permanently(&reason);
+                self.stopping = true;
             }
-            RaftEvent::Stop => self.stops = true,
+            RaftEvent::Stop => self.stopping = true,
         }
     }
 
@@ -217,21 +217,21 @@ impl RaftThread {
                         tickets.push((index, ticket));
                     }
                     Action::Abort { reason } => aborted = Some(reason.to_string()),
-                    other => self.act(id, other, &mut tickets, &mut entries),
+                    other => self.handle_action(id, other, &mut tickets, &mut entries),
                 }
             }
-            self.committed(id, &mut tickets, &mut entries);
+            self.forward_committed(id, &mut tickets, &mut entries);
         }
         if !writes.is_empty() {
             let _ = self.log.send(LogEvent::Write(writes));
         }
         if let Some(reason) = aborted {
-            self.health.stop_for_good(&reason);
-            self.stops = true;
+            self.health.stop_permanently(&reason);
+            self.stopping = true;
         }
     }
 
-    fn committed(
+    fn forward_committed(
         &mut self,
         group: u32,
         tickets: &mut Vec<(u64, Ticket)>,
@@ -247,7 +247,7 @@ impl RaftThread {
         let is_awaited = changes_members
             || !tickets.is_empty()
             || group == CONTROL_GROUP
-            || self.led.contains(&group);
+            || self.led_groups.contains(&group);
         let size = |entry: &replica::node::Committed| {
             entry
                 .context
@@ -268,7 +268,7 @@ impl RaftThread {
         }
     }
 
-    fn act(
+    fn handle_action(
         &mut self,
         id: u32,
         action: Action,
@@ -280,19 +280,22 @@ impl RaftThread {
                 self.heartbeats.hold(id, &mut messages);
                 self.peers.send(messages.into_iter().map(|m| (id, m)));
             }
-            Action::Unknown { ticket } => self.failed(id, ticket, Failure::Unknown),
-            Action::Refused { ticket, why } => self.failed(id, ticket, why.into()),
+            Action::Unknown { ticket } => self.fail_proposal(id, ticket, ProposalFailure::Unknown),
+            Action::Refused {
+                ticket,
+                reason: failure,
+            } => self.fail_proposal(id, ticket, failure.into()),
             Action::Role {
                 role, term, leader, ..
             } => {
                 // What was committed before belongs to the role before.
-                self.committed(id, tickets, entries);
+                self.forward_committed(id, tickets, entries);
                 self.directory
                     .set_leader(id, term, leader.map_or(0, node_of));
                 let leader = role == Role::Leader;
                 match leader {
-                    true => self.led.insert(id),
-                    false => self.led.remove(&id),
+                    true => self.led_groups.insert(id),
+                    false => self.led_groups.remove(&id),
                 };
                 self.state.send(StateEvent::Role {
                     group: id,
@@ -308,10 +311,10 @@ impl RaftThread {
                 });
             }
             Action::ConfChanged { index, members } => {
-                self.committed(id, tickets, entries);
+                self.forward_committed(id, tickets, entries);
                 self.directory
                     .set_voters(id, members.voters.iter().map(|p| node_of(*p)).collect());
-                self.tell_who_is_full(id);
+                self.notify_full_disks(id);
                 self.state.send(StateEvent::ConfChanged {
                     group: id,
                     index,
@@ -329,7 +332,7 @@ impl RaftThread {
                 }
             }
             Action::Snapshot(action) => {
-                self.committed(id, tickets, entries);
+                self.forward_committed(id, tickets, entries);
                 self.snapshot(id, action);
             }
             // Taken by the caller.
@@ -346,21 +349,25 @@ impl RaftThread {
             SnapshotAction::Install(made) => {
                 let voters = made.members.voters.iter().map(|p| node_of(*p)).collect();
                 self.directory.set_voters(group, voters);
-                self.tell_who_is_full(group);
+                self.notify_full_disks(group);
                 SnapshotWork::Install(made)
             }
             SnapshotAction::Send { to, id, message } => {
                 return self.snapshots.send(group, to, id, *message);
             }
-            SnapshotAction::Drop { id } => return self.snapshots.drop_made(id),
+            SnapshotAction::Drop { id } => return self.snapshots.cancel_outgoing(id),
             SnapshotAction::Discard { id } => return self.snapshots.discard_later(group, id),
         };
         self.state.send(StateEvent::Snapshot { group, work });
     }
 
-    fn failed(&mut self, group: u32, ticket: Ticket, why: Failure) {
-        self.reply(ticket, why.append_outcome(), group);
-        self.state.send(StateEvent::Failed { group, ticket, why });
+    fn fail_proposal(&mut self, group: u32, ticket: Ticket, failure: ProposalFailure) {
+        self.reply(ticket, failure.append_outcome(), group);
+        self.state.send(StateEvent::Failed {
+            group,
+            ticket,
+            reason: failure,
+        });
     }
 
     fn reply(&mut self, ticket: Ticket, outcome: AppendOutcome, group: u32) {

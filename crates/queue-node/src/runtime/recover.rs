@@ -14,27 +14,29 @@ use queue::control::{group_of, log_group, node_of, peer_of};
 use replica::collect::BodyIndex as _;
 use replica::node::{Group, GroupConfig, Membership};
 use replica::state::{GroupState, Store, StoreConfig, StoreError};
-use replica::storage::{CacheBudget, GroupLog, Hole};
-use wal::{Damaged, Log, LogConfig, LogReader, LogWriter, RecoveredGroup, WriteError, WriteTask};
+use replica::storage::{CacheBudget, GroupLog, LogGapError};
+use wal::{
+    DamagedEntry, Log, LogConfig, LogReader, LogWriter, RecoveredGroup, WriteError, WriteTask,
+};
 
 /// Octets of entries that all groups of a node keep in memory.
 const CACHE_BYTES: usize = 64 << 20;
 
 /// Rows that are looked at at once for what lay in a segment that is missing.
-const ROWS_AT_ONCE: usize = 4_096;
+const SCAN_BATCH_ROWS: usize = 4_096;
 
 /// Stands among the replicas that are gone as a sign that this directory has started before. No group has this number.
-const NO_REPLICA: u32 = u32::MAX;
+const INITIALIZED_MARKER: u32 = u32::MAX;
 
 /// What the state thread begins with.
-pub struct State {
+pub struct RecoveredState {
     pub store: Store,
     pub control: Option<GroupState>,
     pub shards: BTreeMap<u32, GroupState>,
     /// The version of the placement that a replica was made for, by what the log calls it.
-    pub made_at: BTreeMap<u32, u64>,
+    pub placement_versions: BTreeMap<u32, u64>,
     /// Replicas that this node had, by what the log calls them.
-    pub gone: BTreeSet<u32>,
+    pub removed_replicas: BTreeSet<u32>,
     pub budget: Arc<CacheBudget>,
 }
 
@@ -44,14 +46,14 @@ pub struct Recovered {
     pub reader: LogReader,
     pub groups: BTreeMap<u32, Group>,
     pub voters: BTreeMap<u32, Vec<u64>>,
-    pub state: State,
+    pub state: RecoveredState,
     /// Entries whose octets must come from another replica if anything needs them.
-    pub damaged: Vec<Damaged>,
+    pub damaged: Vec<DamagedEntry>,
 }
 
 /// Begins the log of a store that is about to take part for the first time. Blocking.
-pub fn begin(config: &Config, incarnation: u128) -> Result<(), Error> {
-    first_replicas(config, &Store::open(&config.dir, StoreConfig::default())?)?;
+pub fn initialize_log(config: &Config, incarnation: u128) -> Result<(), Error> {
+    create_initial_replicas(config, &Store::open(&config.dir, StoreConfig::default())?)?;
     let mut log_config = log_config(config, incarnation);
     // Opened for a moment only: no thread of it may prepare segments when it is opened again.
     log_config.background = false;
@@ -93,7 +95,7 @@ pub fn recover(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
 }
 
 /// Recovery gave up in a way that nobody foresaw: the metadata store may panic over files that are not what it wrote.
-pub fn panicked(config: &Config, how: &str) -> Error {
+pub fn panic_error(config: &Config, how: &str) -> Error {
     let text = format!(
         "recovery of {} failed ({how}; its message stands above): what is on the disk cannot be used. Keep the directory for \
          inspection, remove this node from the cluster and add a new node id on an empty directory; the other replicas \
@@ -136,7 +138,7 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
             dir.display()
         )));
     }
-    report(&found);
+    log_torn_tail(&found);
     found.damaged.extend(lost(&store, &writer)?);
     let budget = CacheBudget::new(CACHE_BYTES);
     let mut groups = BTreeMap::new();
@@ -165,19 +167,19 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     let gone = replicas.iter().filter(|(_, made_at)| made_at.is_none());
     let gone = gone
         .map(|(id, _)| *id)
-        .filter(|id| *id != NO_REPLICA)
+        .filter(|id| *id != INITIALIZED_MARKER)
         .collect();
     Ok(Recovered {
         writer,
         reader,
         groups,
         voters,
-        state: State {
+        state: RecoveredState {
             store,
             control,
             shards: rows,
-            made_at,
-            gone,
+            placement_versions: made_at,
+            removed_replicas: gone,
             budget,
         },
         damaged: found.damaged,
@@ -186,15 +188,15 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
 
 /// Bodies whose segment is not there: the log does not miss one of which all entries are truncated, or one of the
 /// collector, but the rows do. There is no table of rows by segment, so all are passed by, where something is missing.
-fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<Damaged>, StoreError> {
+fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<DamagedEntry>, StoreError> {
     let there: BTreeSet<u64> = writer.segments().list().iter().map(|it| it.id).collect();
-    let mut lost = store.segments_live();
-    lost.retain(|segment, _| !there.contains(segment));
+    let mut missing = store.segments_live();
+    missing.retain(|segment, _| !there.contains(segment));
     let mut damaged = Vec::new();
-    if lost.is_empty() {
+    if missing.is_empty() {
         return Ok(damaged);
     }
-    for (segment, live) in &lost {
+    for (segment, live) in &missing {
         tracing::error!(
             segment,
             bodies = live.count,
@@ -206,15 +208,15 @@ fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<Damaged>, StoreError> {
     let bodies = store.bodies();
     let mut from = (0, 0);
     loop {
-        let rows = bodies.rows(from, ROWS_AT_ONCE)?;
+        let rows = bodies.rows(from, SCAN_BATCH_ROWS)?;
         let Some(&(replica, index, _)) = rows.last() else {
             return Ok(damaged);
         };
         from = (replica, index.saturating_add(1));
         let of_lost = rows
             .iter()
-            .filter(|(.., location)| lost.contains_key(&location.segment));
-        damaged.extend(of_lost.map(|&(group, index, location)| Damaged {
+            .filter(|(.., location)| missing.contains_key(&location.segment));
+        damaged.extend(of_lost.map(|&(group, index, location)| DamagedEntry {
             group,
             index,
             term: 0,
@@ -227,7 +229,7 @@ fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<Damaged>, StoreError> {
     }
 }
 
-fn report(found: &wal::Recovered) {
+fn log_torn_tail(found: &wal::RecoveredLog) {
     if found.torn_bytes > 0 {
         tracing::info!(
             octets = found.torn_bytes,
@@ -276,7 +278,7 @@ fn finish_install(
 
 /// The first replicas of a store that is about to take part for the first time: all first nodes compute the same map. A
 /// node that is added gets its replicas from the control group.
-fn first_replicas(config: &Config, store: &Store) -> Result<(), Error> {
+fn create_initial_replicas(config: &Config, store: &Store) -> Result<(), Error> {
     if !store.replicas()?.is_empty() {
         return Ok(());
     }
@@ -284,18 +286,18 @@ fn first_replicas(config: &Config, store: &Store) -> Result<(), Error> {
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
         for (group, placement) in first_peers(&initial, &config.cluster()) {
             if let Some(peer) = placement.peer_on(config.node) {
-                let members = first_members(&placement);
+                let members = initial_membership(&placement);
                 let row = replica::wire::members::to_bytes(&members);
                 store.create(log_group(group, peer), &row, placement.version)?;
             }
         }
     }
     // From now on it is known that the first start is over, whatever becomes of the replicas.
-    Ok(store.bury(NO_REPLICA)?)
+    Ok(store.mark_removed(INITIALIZED_MARKER)?)
 }
 
 /// What a group's log begins with.
-pub fn first_members(placement: &Placement) -> Membership {
+pub fn initial_membership(placement: &Placement) -> Membership {
     Membership {
         voters: placement.voters.iter().copied().collect(),
         ..Membership::default()
@@ -320,23 +322,23 @@ fn group(
     let log = GroupLog::recovered(recovered, budget.clone(), |entry| {
         let read = reader.read_entry(entry.location, replica, entry.index);
         read.map(|e| (e.context, e.data))
-            .map_err(|e| Recovery(e.to_string()))
+            .map_err(|e| GroupLogError(e.to_string()))
     });
     let id = group_of(replica);
     let log = log.map_err(|e| Error::Recovered(format!("group {id}: {}", e.0)))?;
     let mut group = GroupConfig::new(id, peer_of(config.node, replica), members);
     group.log_group = replica;
     group.limits.silent_ticks = config.retention.silent_ticks();
-    group.brings_mail = replica::wire::log::brings_mail;
+    group.carries_mail = replica::wire::log::carries_mail;
     Ok(Group::new(group, log, recovered.hard_state, applied)?)
 }
 
 /// The two ways in which a group's log can be unusable, as text.
-struct Recovery(String);
+struct GroupLogError(String);
 
-impl From<Hole> for Recovery {
-    fn from(hole: Hole) -> Recovery {
-        Recovery(format!(
+impl From<LogGapError> for GroupLogError {
+    fn from(hole: LogGapError) -> GroupLogError {
+        GroupLogError(format!(
             "entry {} follows entry {}: the log has a hole. Do not start this replica again; give its node a new id",
             hole.index, hole.last
         ))

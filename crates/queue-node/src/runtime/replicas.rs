@@ -12,17 +12,17 @@ impl RaftThread {
     /// A replica that this node has from now on.
     pub(super) fn create(&mut self, mut group: Group) {
         let id = group.status().group;
-        for node in &self.full {
-            tell_full(&mut group, *node, true);
+        for node in &self.disk_full_nodes {
+            set_disk_full(&mut group, *node, true);
         }
         self.groups.insert(id, group);
     }
 
     /// The members of a group are others than before.
-    pub(super) fn tell_who_is_full(&mut self, group: u32) {
+    pub(super) fn notify_full_disks(&mut self, group: u32) {
         if let Some(group) = self.groups.get_mut(&group) {
-            for node in &self.full {
-                tell_full(group, *node, true);
+            for node in &self.disk_full_nodes {
+                set_disk_full(group, *node, true);
             }
         }
     }
@@ -43,7 +43,7 @@ impl RaftThread {
             self.drain();
             self.groups.remove(&id);
             self.durable.remove(&id);
-            self.led.remove(&id);
+            self.led_groups.remove(&id);
             self.directory.forget_group(id);
         }
         self.state.send(StateEvent::Destroyed { group: id, peer });
@@ -51,7 +51,7 @@ impl RaftThread {
 }
 
 /// Tells a group that the disk of a node, which may have a replica of it, is full or not.
-pub fn tell_full(group: &mut Group, node: u64, full: bool) {
+pub fn set_disk_full(group: &mut Group, node: u64, full: bool) {
     let members = group.members();
     let all = members.voters.iter().chain(&members.learners);
     let all = all.chain(&members.voters_outgoing).copied();

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_events_leave_in_order_with_the_next_one_or_when_they_are_too_large() {
+    fn buffered_events_flush_in_order_on_send_or_size_limit() {
         let (to, mailbox) = std::sync::mpsc::channel();
         let mut outbox = StateOutbox::new(to);
         let event = |group| StateEvent::Needed { group };

@@ -23,9 +23,9 @@ use crate::event::{Mailboxes, RaftEvent, StateEvent};
 use crate::peer::Peers;
 
 /// Between two rounds. A node learns of a change within this; each round costs a few kilobytes a node.
-const ROUND: Duration = Duration::from_millis(500);
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that does not answer within this is asked again in a later round.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a node does with what it is told.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ pub struct SteerHandler {
     /// Who this node is, and whom it knows.
     pub handshake: Handshake,
     /// To the threads.
-    pub mail: Mailboxes,
+    pub mailboxes: Mailboxes,
     /// The streams to other nodes.
     pub peers: Peers,
     /// Who leads and where nodes are.
@@ -44,9 +44,9 @@ pub struct SteerHandler {
 
 impl SteerHandler {
     /// Takes what the control group's leader says, and reports.
-    pub async fn take(&self, name: &str, request: &v1::SteerRequest) -> v1::SteerReport {
+    pub async fn handle(&self, name: &str, request: &v1::SteerRequest) -> v1::SteerReport {
         let mut report = self.handshake.report();
-        if let Err(refusal) = self.handshake.steered(name, request) {
+        if let Err(refusal) = self.handshake.apply_steer_request(name, request) {
             report.refusal = refusal;
             return report;
         }
@@ -60,18 +60,18 @@ impl SteerHandler {
         self.peers.update(&of(|node| node.peer_address.clone()));
         self.directory
             .set_nodes(&of(|node| node.client_address.clone()));
-        self.directory.set_allowed(request.state_machine);
+        self.directory.set_allowed_version(request.state_machine);
         let orders = request.groups.iter().map(order).collect();
-        let _ = self.mail.state.send(StateEvent::Orders(orders));
+        let _ = self.mailboxes.state.send(StateEvent::Orders(orders));
         let (to, replicas) = oneshot::channel();
-        self.mail.raft.handle(RaftEvent::Report(to));
-        if let Ok(Ok(replicas)) = tokio::time::timeout(ANSWER, replicas).await {
+        self.mailboxes.raft.handle(RaftEvent::Report(to));
+        if let Ok(Ok(replicas)) = tokio::time::timeout(RESPONSE_TIMEOUT, replicas).await {
             report.replicas = replicas;
         }
         report.has_history = !self.history.is_empty();
         report.full = self.directory.own_full();
         report.state_machine = self.directory.own_state_machine();
-        (report.clients_state_machine, report.old_clients) = self.directory.clients_know();
+        (report.clients_state_machine, report.old_clients) = self.directory.client_versions();
         report
     }
 }
@@ -93,10 +93,10 @@ fn order(wire: &v1::GroupOrder) -> GroupOrder {
 /// Tells all nodes, round after round, while this node leads the control group.
 pub async fn steer(
     config: Config,
-    steered: SteerHandler,
+    handler: SteerHandler,
     mut orders: watch::Receiver<Option<Arc<Orders>>>,
 ) {
-    let mut asked: BTreeMap<u64, tokio::task::JoinHandle<()>> = BTreeMap::new();
+    let mut in_flight: BTreeMap<u64, tokio::task::JoinHandle<()>> = BTreeMap::new();
     let mut channels: BTreeMap<u64, (String, Channel)> = BTreeMap::new();
     loop {
         let now = orders.borrow_and_update().clone();
@@ -107,23 +107,23 @@ pub async fn steer(
             }
             continue;
         };
-        asked.retain(|_, task| !task.is_finished());
+        in_flight.retain(|_, task| !task.is_finished());
         channels.retain(|node, (address, _)| now.addresses.get(node) == Some(address));
         for (node, address) in &now.addresses {
-            if asked.contains_key(node) {
+            if in_flight.contains_key(node) {
                 continue;
             }
             let mut request = now.request.clone();
-            let sender = steered.handshake.sender();
+            let sender = handler.handshake.sender();
             request.from_node = sender.node;
             request.from_incarnation = sender.incarnation;
             request.to_node = *node;
-            let (steered, node) = (steered.clone(), *node);
+            let (handler, node) = (handler.clone(), *node);
             let began = Instant::now();
             let task = if node == config.node {
                 tokio::spawn(async move {
-                    let report = steered.take(&node.to_string(), &request).await;
-                    tell(&steered, node, began, Ok(report));
+                    let report = handler.handle(&node.to_string(), &request).await;
+                    forward_report(&handler, node, began, Ok(report));
                 })
             } else {
                 let channel = match channels.get(&node) {
@@ -135,15 +135,15 @@ pub async fn steer(
                 }
                 tokio::spawn(async move {
                     let report = match channel {
-                        Ok(channel) => ask(channel, request).await,
+                        Ok(channel) => send_request(channel, request).await,
                         Err(error) => Err(error),
                     };
-                    tell(&steered, node, began, report);
+                    forward_report(&handler, node, began, report);
                 })
             };
-            asked.insert(node, task);
+            in_flight.insert(node, task);
         }
-        tokio::time::sleep(ROUND).await;
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
@@ -152,25 +152,33 @@ fn connect(config: &Config, node: u64, address: &str) -> Result<Channel, String>
     Ok(proto::tls::endpoint(address)?.connect_with_connector_lazy(connector))
 }
 
-async fn ask(channel: Channel, request: v1::SteerRequest) -> Result<v1::SteerReport, String> {
+async fn send_request(
+    channel: Channel,
+    request: v1::SteerRequest,
+) -> Result<v1::SteerReport, String> {
     let mut client = PeerClient::new(channel);
-    match tokio::time::timeout(ANSWER, client.steer(request)).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, client.steer(request)).await {
         Ok(Ok(report)) => Ok(report.into_inner()),
-        Ok(Err(status)) => Err(proto::client::explain(&status)),
-        Err(_) => Err(format!("no answer within {} s", ANSWER.as_secs())),
+        Ok(Err(status)) => Err(proto::client::describe_status(&status)),
+        Err(_) => Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs())),
     }
 }
 
-fn tell(
-    steered: &SteerHandler,
+fn forward_report(
+    handler: &SteerHandler,
     node: u64,
-    asked: Instant,
+    sent_at: Instant,
     report: Result<v1::SteerReport, String>,
 ) {
     let mut replicas = report.iter().flat_map(|report| &report.replicas);
     if let Some(control) = replicas.find(|replica| replica.group == CONTROL_GROUP) {
-        steered.directory.confirm_control(node, control.term, asked);
+        handler
+            .directory
+            .confirm_control(node, control.term, sent_at);
     }
     let report = report.map(Box::new);
-    let _ = steered.mail.state.send(StateEvent::Heard { node, report });
+    let _ = handler
+        .mailboxes
+        .state
+        .send(StateEvent::NodeReport { node, report });
 }

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_ticks_are_counted_at_the_next_event_and_the_beat_keeps_its_time() {
+    fn deferred_ticks_catch_up_without_delaying_heartbeat() {
         let (mut ticks, beat) = at_a_beat();
         ticks.defer();
         assert_eq!(ticks.wake(), beat + 4 * TICK);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_pause_brings_at_most_the_ticks_of_one_beat() {
+    fn long_pause_yields_at_most_one_heartbeat_of_ticks() {
         for (defers, expected) in [(false, (0, Tick::Plain)), (true, (3, Tick::Beat))] {
             let (mut ticks, beat) = at_a_beat();
             if defers {

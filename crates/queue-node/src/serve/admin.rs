@@ -6,12 +6,12 @@ use proto::identity::tenant_scope;
 use proto::v1;
 use proto::v1::admin_server::Admin;
 use proto::v1::queue_server::Queue;
-use proto::{Right, Role, require};
+use proto::{Permission, Role, require};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, AppendAnswers, Services, SettleAnswers};
-use crate::event::{MembersCall, Question, RaftEvent, StateEvent, UpgradeAsked};
+use super::{AppendAnswers, ResponseStream, Services, SettleAnswers};
+use crate::event::{MembersCall, RaftEvent, ShardRequest, StateEvent, UpgradeCommand};
 
 /// The largest range that one Fetch gives, octets.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
@@ -25,15 +25,15 @@ const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 #[tonic::async_trait]
 impl Queue for Services {
     type AppendStream = AppendAnswers;
-    type LeaseStream = Answers<v1::LeaseEvents>;
+    type LeaseStream = ResponseStream<v1::LeaseEvents>;
     type SettleStream = SettleAnswers;
-    type WatchTopologyStream = Answers<v1::Topology>;
+    type WatchTopologyStream = ResponseStream<v1::Topology>;
 
     async fn append(
         &self,
         request: Request<Streaming<v1::AppendFrame>>,
     ) -> Result<Response<AppendAnswers>, Status> {
-        require(&request, Right::Append)?;
+        require(&request, Permission::Append)?;
         self.check_running()?;
         Ok(Response::new(
             self.append_stream(request.into_inner().boxed()),
@@ -44,7 +44,7 @@ impl Queue for Services {
         &self,
         request: Request<Streaming<v1::LeaseFrame>>,
     ) -> Result<Response<Self::LeaseStream>, Status> {
-        require(&request, Right::Lease)?;
+        require(&request, Permission::Lease)?;
         self.check_running()?;
         Ok(Response::new(
             self.lease_stream(request.into_inner().boxed()),
@@ -55,7 +55,7 @@ impl Queue for Services {
         &self,
         request: Request<Streaming<v1::SettleFrame>>,
     ) -> Result<Response<Self::SettleStream>, Status> {
-        require(&request, Right::Settle)?;
+        require(&request, Permission::Settle)?;
         self.check_running()?;
         Ok(Response::new(
             self.settle_stream(request.into_inner().boxed()),
@@ -66,7 +66,7 @@ impl Queue for Services {
         &self,
         request: Request<v1::FetchRequest>,
     ) -> Result<Response<v1::FetchResponse>, Status> {
-        require(&request, Right::Fetch)?;
+        require(&request, Permission::Fetch)?;
         self.read_range(request.into_inner())
             .await
             .map(Response::new)
@@ -76,7 +76,7 @@ impl Queue for Services {
         &self,
         request: Request<v1::ReserveRecipientsRequest>,
     ) -> Result<Response<v1::ReserveRecipientsResponse>, Status> {
-        require(&request, Right::Lease)?;
+        require(&request, Permission::Lease)?;
         self.check_running()?;
         self.reserve(request.into_inner()).await.map(Response::new)
     }
@@ -85,13 +85,13 @@ impl Queue for Services {
         &self,
         request: Request<v1::WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
-        let peer = require(&request, Right::WatchTopology)?;
+        let peer = require(&request, Permission::WatchTopology)?;
         let counts = matches!(peer.role, Role::Edge | Role::Delivery);
         let asked = request.into_inner();
         let client = counts.then(|| {
             let name = format!("{} {}", peer.role.as_str(), asked.name);
             let knows = proto::client::state_machine(asked.state_machine);
-            self.directory.client_watches(name, knows)
+            self.directory.register_client(name, knows)
         });
         let mut watch = self.directory.watch();
         let (to, stream) = mpsc::channel(1);
@@ -116,9 +116,9 @@ impl Admin for Services {
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::NodeStatus>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         let (to, groups) = oneshot::channel();
-        self.mail.raft.send(RaftEvent::Status(to));
+        self.mailboxes.raft.send(RaftEvent::Status(to));
         let groups = tokio::time::timeout(ANSWER_TIMEOUT, groups).await;
         // A node that has stopped still says why.
         let groups = groups.ok().and_then(Result::ok).unwrap_or_default();
@@ -148,28 +148,28 @@ impl Admin for Services {
         &self,
         request: Request<v1::SummaryRequest>,
     ) -> Result<Response<v1::SummaryResponse>, Status> {
-        self.ask_about_mail(request, Question::Summary).await
+        self.query_mail(request, ShardRequest::Summary).await
     }
 
     async fn list(
         &self,
         request: Request<v1::ListRequest>,
     ) -> Result<Response<v1::ListResponse>, Status> {
-        self.ask_about_mail(request, Question::List).await
+        self.query_mail(request, ShardRequest::List).await
     }
 
     async fn show(
         &self,
         request: Request<v1::ShowRequest>,
     ) -> Result<Response<v1::ShowResponse>, Status> {
-        self.ask_about_mail(request, Question::Show).await
+        self.query_mail(request, ShardRequest::Show).await
     }
 
     async fn read_content(
         &self,
         request: Request<v1::ReadContentRequest>,
     ) -> Result<Response<v1::ReadContentResponse>, Status> {
-        let reader = require(&request, Right::ReadContent)?;
+        let reader = require(&request, Permission::ReadContent)?;
         let asked = request.get_ref().clone();
         // A tenant may read exactly the messages in which `Show` finds an item of its own.
         let show = request.map(|asked| v1::ShowRequest {
@@ -177,7 +177,7 @@ impl Admin for Services {
             message: asked.message,
         });
         let shown = self
-            .ask_about_mail(show, Question::Show)
+            .query_mail(show, ShardRequest::Show)
             .await?
             .into_inner();
         let size = shown.items.first().map(|item| item.size);
@@ -217,14 +217,14 @@ impl Admin for Services {
         &self,
         request: Request<v1::ActRequest>,
     ) -> Result<Response<v1::ActResponse>, Status> {
-        self.ask_about_mail(request, Question::Act).await
+        self.query_mail(request, ShardRequest::Act).await
     }
 
     async fn members(
         &self,
         request: Request<v1::MembersRequest>,
     ) -> Result<Response<v1::MembersResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         self.members_call(MembersCall::List).await
     }
 
@@ -232,7 +232,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         let request = request.into_inner();
         proto::tls::endpoint(&request.peer_address).map_err(Status::invalid_argument)?;
         self.members_call(|to| MembersCall::Add(request, to)).await
@@ -242,7 +242,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         let node = request.into_inner().node;
         self.members_call(|to| MembersCall::Remove(node, to)).await
     }
@@ -251,7 +251,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::MoveLeadersRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         let node = request.into_inner().node;
         self.members_call(|to| MembersCall::MoveLeaders(node, to))
             .await
@@ -261,12 +261,12 @@ impl Admin for Services {
         &self,
         request: Request<v1::UpgradeRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         let asked = match request.into_inner().action() {
-            v1::UpgradeAction::Unspecified => UpgradeAsked::Status,
-            v1::UpgradeAction::Hold => UpgradeAsked::Choose(UpgradeChoice::Hold),
-            v1::UpgradeAction::Finish => UpgradeAsked::Choose(UpgradeChoice::Finish),
-            v1::UpgradeAction::Resume => UpgradeAsked::Choose(UpgradeChoice::Wait),
+            v1::UpgradeAction::Unspecified => UpgradeCommand::Status,
+            v1::UpgradeAction::Hold => UpgradeCommand::Choose(UpgradeChoice::Hold),
+            v1::UpgradeAction::Finish => UpgradeCommand::Choose(UpgradeChoice::Finish),
+            v1::UpgradeAction::Resume => UpgradeCommand::Choose(UpgradeChoice::Wait),
         };
         self.members_call(|to| MembersCall::Upgrade(asked, to))
             .await
@@ -276,7 +276,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::SetReplicationFactorRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         let factor = request.into_inner().replication_factor;
         self.members_call(|to| MembersCall::SetFactor(factor, to))
             .await
@@ -288,7 +288,10 @@ impl Services {
     async fn read_range(&self, mut request: v1::FetchRequest) -> Result<v1::FetchResponse, Status> {
         request.length = request.length.min(FETCH_BYTES_MAX);
         let group = request.shard + 1;
-        let pieces = match self.ask(|to| Question::Locate(request.clone(), to)).await? {
+        let pieces = match self
+            .query(|to| ShardRequest::Locate(request.clone(), to))
+            .await?
+        {
             Ok(pieces) => pieces,
             Err(leader_address) => {
                 return Ok(v1::FetchResponse {
@@ -306,26 +309,26 @@ impl Services {
     }
 
     /// Checks the caller's right, and limits the question to the caller's tenant if there is one.
-    async fn ask_about_mail<R, T>(
+    async fn query_mail<R, T>(
         &self,
         request: Request<R>,
-        question: fn(R, oneshot::Sender<T>) -> Question,
+        question: fn(R, oneshot::Sender<T>) -> ShardRequest,
     ) -> Result<Response<T>, Status> {
-        require(&request, Right::QueuedMail)?;
+        require(&request, Permission::QueuedMail)?;
         let tenant = tenant_scope(&request);
         let scoped = move |to| {
             let question = question(request.into_inner(), to);
             match tenant {
-                Some(tenant) => Question::OfTenant(tenant, Box::new(question)),
+                Some(tenant) => ShardRequest::OfTenant(tenant, Box::new(question)),
                 None => question,
             }
         };
-        self.ask(scoped).await.map(Response::new)
+        self.query(scoped).await.map(Response::new)
     }
 
-    async fn ask<T>(
+    async fn query<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<T>) -> Question,
+        question: impl FnOnce(oneshot::Sender<T>) -> ShardRequest,
     ) -> Result<T, Status> {
         self.check_running()?;
         let (to, answer) = oneshot::channel();
@@ -338,8 +341,8 @@ impl Services {
             );
             return Err(Status::invalid_argument(text));
         }
-        let _ = self.mail.state.send(StateEvent::Ask(question));
-        answered(answer).await
+        let _ = self.mailboxes.state.send(StateEvent::Ask(question));
+        await_response(answer).await
     }
 
     async fn members_call<T>(
@@ -348,12 +351,12 @@ impl Services {
     ) -> Result<Response<T>, Status> {
         self.check_running()?;
         let (to, answer) = oneshot::channel();
-        let _ = self.mail.state.send(StateEvent::Members(call(to)));
-        answered(answer).await.map(Response::new)
+        let _ = self.mailboxes.state.send(StateEvent::Members(call(to)));
+        await_response(answer).await.map(Response::new)
     }
 }
 
-pub(super) async fn answered<T>(answer: oneshot::Receiver<T>) -> Result<T, Status> {
+pub(super) async fn await_response<T>(answer: oneshot::Receiver<T>) -> Result<T, Status> {
     match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(_)) => Err(Status::unavailable("this node is stopping; ask again")),

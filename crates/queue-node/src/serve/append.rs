@@ -8,7 +8,7 @@ use proto::v1::append_request::What;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Status;
 
-use super::{APPEND_BYTES_MAX, AppendAnswers, Gathered, Services};
+use super::{APPEND_BYTES_MAX, AppendAnswers, BatchedStream, Services};
 use crate::event::{AppendCall, AppendReply, StateEvent};
 
 /// What a request costs at the door beside its body: the rows and tasks that wait with it.
@@ -19,17 +19,17 @@ impl Services {
         let (to, answers) = mpsc::unbounded_channel();
         let services = self.clone();
         tokio::spawn(async move {
-            if let Err(status) = services.take_appends(frames, to).await {
+            if let Err(status) = services.read_append_requests(frames, to).await {
                 tracing::debug!(%status, "an Append stream ended");
             }
         });
-        Gathered {
+        BatchedStream {
             answers,
             frame: |answers| v1::AppendAnswers { answers },
         }
     }
 
-    async fn take_appends(
+    async fn read_append_requests(
         self,
         mut frames: FrameStream<v1::AppendFrame>,
         to: UnboundedSender<v1::AppendAnswer>,
@@ -37,12 +37,13 @@ impl Services {
         while let Some(frame) = frames.try_next().await? {
             let mut calls = Vec::with_capacity(frame.requests.len());
             for request in frame.requests {
-                let size = (REQUEST_OVERHEAD + size_of(&request)).min(APPEND_BYTES_MAX) as u32;
+                let size =
+                    (REQUEST_OVERHEAD + request_body_len(&request)).min(APPEND_BYTES_MAX) as u32;
                 let permit = match self.appends.clone().try_acquire_many_owned(size) {
                     Ok(permit) => permit,
                     // Nothing more is read until there is room; what was taken apart so far goes on meanwhile.
                     Err(_) => {
-                        self.hand_over(&mut calls);
+                        self.forward_appends(&mut calls);
                         let acquired = self.appends.clone().acquire_many_owned(size).await;
                         acquired.map_err(|_| Status::unavailable("this node is shutting down"))?
                     }
@@ -55,28 +56,28 @@ impl Services {
                 match AppendKind::from_wire(request.what) {
                     Ok(what) => calls.push(AppendCall {
                         shard: request.shard,
-                        what,
+                        kind: what,
                         reply,
                     }),
                     Err(text) => reply.send_with(v1::AppendOutcome::Invalid, String::new(), text),
                 }
             }
-            self.hand_over(&mut calls);
+            self.forward_appends(&mut calls);
         }
         Ok(())
     }
 
-    fn hand_over(&self, calls: &mut Vec<AppendCall>) {
+    fn forward_appends(&self, calls: &mut Vec<AppendCall>) {
         if !calls.is_empty() {
             let _ = self
-                .mail
+                .mailboxes
                 .state
                 .send(StateEvent::Appends(std::mem::take(calls)));
         }
     }
 }
 
-fn size_of(request: &v1::AppendRequest) -> usize {
+fn request_body_len(request: &v1::AppendRequest) -> usize {
     match &request.what {
         Some(What::Append(append)) => append.body.len(),
         Some(What::Chunk(chunk)) => chunk.data.len(),

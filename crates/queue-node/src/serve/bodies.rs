@@ -1,8 +1,8 @@
 //! Reads bodies from the log for handouts and fetches.
 
 use bytes::Bytes;
-use leader::{Outgoing, Piece};
-use replica::collect::Unread;
+use leader::{BodyPiece, Outgoing};
+use replica::collect::BodyReadError;
 
 use super::Services;
 
@@ -11,10 +11,10 @@ use super::Services;
 const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// The pieces of one body, as this node's disk gave them.
-pub(super) type ReadPieces = Vec<Result<Bytes, Unread>>;
+pub(super) type ReadPieces = Vec<Result<Bytes, BodyReadError>>;
 
 /// The bodies that the first events need, with their groups.
-pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<Piece>)> {
+pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<BodyPiece>)> {
     let (mut reads, mut bytes) = (Vec::new(), 0);
     for outgoing in events {
         let Outgoing::Read { event, pieces, .. } = outgoing else {
@@ -31,18 +31,18 @@ pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<Piece>)> {
 
 impl Services {
     /// Reads one body.
-    pub(super) async fn read(&self, group: u32, pieces: Vec<Piece>) -> Result<Bytes, String> {
+    pub(super) async fn read(&self, group: u32, pieces: Vec<BodyPiece>) -> Result<Bytes, String> {
         let mut read = self.read_pieces(vec![(group, pieces.clone())]).await?;
-        self.join(group, &pieces, read.remove(0)).await
+        self.assemble_body(group, &pieces, read.remove(0)).await
     }
 
     /// Reads the pieces of several bodies, in their order.
     pub(super) async fn read_pieces(
         &self,
-        bodies: Vec<(u32, Vec<Piece>)>,
+        bodies: Vec<(u32, Vec<BodyPiece>)>,
     ) -> Result<Vec<ReadPieces>, String> {
         let reader = self.bodies.clone();
-        let body = move |(group, pieces): (u32, Vec<Piece>)| -> ReadPieces {
+        let body = move |(group, pieces): (u32, Vec<BodyPiece>)| -> ReadPieces {
             let read = |piece| crate::runtime::read_piece(&reader, group, piece);
             pieces.iter().map(read).collect()
         };
@@ -51,17 +51,17 @@ impl Services {
     }
 
     /// Puts a body together. A piece that could not be read comes from another replica.
-    pub(super) async fn join(
+    pub(super) async fn assemble_body(
         &self,
         group: u32,
-        pieces: &[Piece],
+        pieces: &[BodyPiece],
         read: ReadPieces,
     ) -> Result<Bytes, String> {
         let mut whole = Vec::with_capacity(read.len());
         for (piece, read) in pieces.iter().zip(read) {
             whole.push(match read {
-                Ok(octets) => octets,
-                Err(unread) => self.mender.piece_instead(group, piece, &unread).await?,
+                Ok(bytes) => bytes,
+                Err(unread) => self.mender.fetch_piece(group, piece, &unread).await?,
             });
         }
         Ok(match &whole[..] {
@@ -73,7 +73,7 @@ impl Services {
 
 #[cfg(test)]
 mod tests {
-    use leader::{HandoutId, Occasion};
+    use leader::{HandoutId, HandoutReason};
     use proto::v1;
 
     use super::*;
@@ -87,7 +87,7 @@ mod tests {
         };
         Outgoing::Read {
             event: Box::new(v1::LeaseEvent { shard, what: None }),
-            pieces: vec![Piece {
+            pieces: vec![BodyPiece {
                 index: 1,
                 location,
                 offset: 0,
@@ -97,15 +97,15 @@ mod tests {
                 stream: 1,
                 term: 1,
                 attachment: 0,
-                occasion: Occasion::Granted,
-                again: false,
+                occasion: HandoutReason::Granted,
+                is_retry: false,
                 bytes: length,
             },
         }
     }
 
     #[test]
-    fn bodies_are_read_together_in_order_up_to_the_limit_and_a_larger_one_alone() {
+    fn body_reads_are_batched_in_order_up_to_size_limit() {
         let half = READ_BYTES_MAX / 2;
         let events = [
             handout(0, half),

@@ -5,31 +5,31 @@ use std::time::Duration;
 use proto::identity::tenant_scope;
 use proto::v1;
 use proto::v1::config_server::Config;
-use proto::{Right, Role, require};
+use proto::{Permission, Role, require};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use super::{Answers, Services, tenant_resources};
+use super::{ResponseStream, Services, tenant_resources};
 use crate::config_broadcaster::ConfigBroadcaster;
 use crate::event::{PutCall, StateEvent};
 
 /// A watcher hears at least so often that all is as it was; after three times as long without a word it asks elsewhere.
-const SAID_EVERY: Duration = Duration::from_secs(5);
+const WATCH_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Frames ahead of the HTTP/2 window: each is up to a quarter MiB.
 const FRAMES_AHEAD: usize = 2;
 
 #[tonic::async_trait]
 impl Config for Services {
-    type WatchConfigStream = Answers<v1::ConfigFrame>;
+    type WatchConfigStream = ResponseStream<v1::ConfigFrame>;
 
     async fn put_config(
         &self,
         request: Request<v1::PutConfigRequest>,
     ) -> Result<Response<v1::PutConfigResponse>, Status> {
-        let who = require(&request, Right::PutConfig)?;
+        let caller = require(&request, Permission::PutConfig)?;
         self.check_running()?;
         let put = request.into_inner().put.unwrap_or_default();
-        let put = match replica::wire::config::put_asked(put) {
+        let put = match replica::wire::config::put_from_request(put) {
             Ok(put) => put,
             Err(error) => {
                 return Ok(Response::new(v1::PutConfigResponse {
@@ -39,26 +39,29 @@ impl Config for Services {
                 }));
             }
         };
-        tracing::debug!(%who, writer = %put.writer, upserts = put.upserts.len(), deletes = put.deletes.len(), "PutConfig");
+        tracing::debug!(who = %caller, writer = %put.writer, upserts = put.upserts.len(), deletes = put.deletes.len(), "PutConfig");
         let (to, answer) = tokio::sync::oneshot::channel();
         let call = PutCall { put, answer: to };
-        let _ = self.mail.state.send(StateEvent::Put(call));
-        super::admin::answered(answer).await.map(Response::new)
+        let _ = self.mailboxes.state.send(StateEvent::Put(call));
+        super::admin::await_response(answer)
+            .await
+            .map(Response::new)
     }
 
     async fn watch_config(
         &self,
         request: Request<v1::WatchConfigRequest>,
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
-        let who = require(&request, Right::WatchConfig)?;
+        let caller = require(&request, Permission::WatchConfig)?;
         self.check_running()?;
         let request = request.into_inner();
         check_name(&request.name)?;
         let (to, stream) = mpsc::channel(FRAMES_AHEAD);
         let services = self.clone();
         tokio::spawn(async move {
-            let told = tell(&services.config_broadcaster, who.role, &request, &to).await;
-            if told.is_some() {
+            let not_leader =
+                stream_config(&services.config_broadcaster, caller.role, &request, &to).await;
+            if not_leader.is_some() {
                 let frame = v1::ConfigFrame {
                     not_leader: Some(services.leader()),
                     events: Vec::new(),
@@ -66,21 +69,21 @@ impl Config for Services {
                 let _ = to.send(Ok(frame)).await;
             }
         });
-        Ok(Response::new(Answers::new(stream)))
+        Ok(Response::new(ResponseStream::new(stream)))
     }
 
     async fn ack_config(
         &self,
         request: Request<v1::AckConfigRequest>,
     ) -> Result<Response<v1::AckConfigResponse>, Status> {
-        let who = require(&request, Right::AckConfig)?;
+        let caller = require(&request, Permission::AckConfig)?;
         let mut answer = v1::AckConfigResponse::default();
         if self.config_broadcaster.watch().borrow().is_none() {
             answer.not_leader = Some(self.leader());
         } else {
             answer.unknown = !self
                 .config_broadcaster
-                .acknowledge(who.role, request.into_inner());
+                .acknowledge(caller.role, request.into_inner());
         }
         Ok(Response::new(answer))
     }
@@ -89,7 +92,7 @@ impl Config for Services {
         &self,
         request: Request<v1::ConfigStatusRequest>,
     ) -> Result<Response<v1::ConfigStatusResponse>, Status> {
-        require(&request, Right::PutConfig)?;
+        require(&request, Permission::PutConfig)?;
         self.check_running()?;
         let answer = match *self.config_broadcaster.watch().borrow() {
             Some(_) => self.config_broadcaster.status(request.get_ref()),
@@ -105,7 +108,7 @@ impl Config for Services {
         &self,
         request: Request<v1::TenantResourcesRequest>,
     ) -> Result<Response<v1::TenantResourcesResponse>, Status> {
-        require(&request, Right::TenantResources)?;
+        require(&request, Permission::TenantResources)?;
         self.check_running()?;
         let tenant = tenant_scope(&request)
             .ok_or_else(|| Status::invalid_argument("this call must be limited to a tenant"))?;
@@ -142,7 +145,7 @@ fn check_name(name: &str) -> Result<(), Status> {
 }
 
 /// Tells all and then every change. `None`: whoever watched is gone, or has to begin again; else this node does not lead.
-async fn tell(
+async fn stream_config(
     config_broadcaster: &ConfigBroadcaster,
     role: Role,
     request: &v1::WatchConfigRequest,
@@ -153,7 +156,7 @@ async fn tell(
         return Some(());
     }
     let node = matches!(role, Role::Edge | Role::Delivery | Role::Queue);
-    let _listed = node.then(|| config_broadcaster.list(role, &request.name));
+    let _listed = node.then(|| config_broadcaster.register_watcher(role, &request.name));
     let (mut cursor, whole) = config_broadcaster.begin(request.from);
     let event = |what| v1::ConfigEvent { what: Some(what) };
     let begin = v1::config_event::What::Begin(v1::ConfigBegin { whole });
@@ -179,7 +182,7 @@ async fn tell(
         }
         tokio::select! {
             changed = open.changed() => changed.ok()?,
-            () = tokio::time::sleep(SAID_EVERY) => {}
+            () = tokio::time::sleep(WATCH_HEARTBEAT_INTERVAL) => {}
             () = to.closed() => return None,
         }
         if open.borrow_and_update().is_none() {

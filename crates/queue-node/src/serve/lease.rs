@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::TryStreamExt;
-use leader::{Outgoing, StreamId, Unreadable};
+use leader::{Outgoing, StreamId, UnreadableBody};
 use prost::Message as _;
 use proto::client::FrameStream;
 use proto::v1;
@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
 use super::bodies::{ReadPieces, next_reads};
-use super::{Answers, FRAMES_AHEAD, Services};
+use super::{FRAMES_AHEAD, ResponseStream, Services};
 use crate::event::{LeaseCall, StateEvent};
 
 /// Requests of one stream that wait for the state thread. A delivery node sends one or two a shard in five seconds and
@@ -34,13 +34,13 @@ impl Services {
     pub(super) fn lease_stream(
         &self,
         frames: FrameStream<v1::LeaseFrame>,
-    ) -> Answers<v1::LeaseEvents> {
+    ) -> ResponseStream<v1::LeaseEvents> {
         let (events, answers) = mpsc::channel(FRAMES_AHEAD);
-        tokio::spawn(self.clone().take_leases(frames, events));
+        tokio::spawn(self.clone().run_lease_stream(frames, events));
         tokio_stream::wrappers::ReceiverStream::new(answers)
     }
 
-    async fn take_leases(
+    async fn run_lease_stream(
         self,
         mut frames: FrameStream<v1::LeaseFrame>,
         events: mpsc::Sender<Result<v1::LeaseEvents, Status>>,
@@ -63,19 +63,21 @@ impl Services {
         };
         let stream: StreamId = self.next_stream.fetch_add(1, Ordering::Relaxed);
         let (to, outgoing) = mpsc::unbounded_channel();
-        self.tell(stream, LeaseCall::Connected { hello, to });
+        self.send_lease_call(stream, LeaseCall::Connected { hello, to });
         tokio::spawn(self.clone().send_events(outgoing, events));
         let waiting = Arc::new(Semaphore::new(LEASE_REQUESTS_MAX));
-        self.take_requests(stream, requests, &waiting).await;
+        self.forward_lease_requests(stream, requests, &waiting)
+            .await;
         while let Ok(Some(frame)) = frames.try_next().await {
-            self.take_requests(stream, frame.requests, &waiting).await;
+            self.forward_lease_requests(stream, frame.requests, &waiting)
+                .await;
         }
-        self.tell(stream, LeaseCall::Disconnected);
+        self.send_lease_call(stream, LeaseCall::Disconnected);
     }
 
     /// Passes requests on, as fast as the state thread takes them: beyond [`LEASE_REQUESTS_MAX`] the stream is not
     /// read, and HTTP/2's window tells its client.
-    async fn take_requests(
+    async fn forward_lease_requests(
         &self,
         stream: StreamId,
         requests: impl IntoIterator<Item = v1::LeaseRequest>,
@@ -89,12 +91,12 @@ impl Services {
             let Ok(permit) = waiting.clone().acquire_owned().await else {
                 return;
             };
-            self.tell(stream, LeaseCall::Request(request, permit));
+            self.send_lease_call(stream, LeaseCall::Request(request, permit));
         }
     }
 
-    fn tell(&self, stream: StreamId, call: LeaseCall) {
-        let _ = self.mail.state.send(StateEvent::Lease(stream, call));
+    fn send_lease_call(&self, stream: StreamId, call: LeaseCall) {
+        let _ = self.mailboxes.state.send(StateEvent::Lease(stream, call));
     }
 
     async fn send_events(
@@ -104,7 +106,7 @@ impl Services {
     ) {
         let mut batch = Vec::new();
         while events.recv_many(&mut batch, EVENTS_PER_FRAME).await > 0 {
-            let mut frame = Frame::default();
+            let mut frame = FrameBuilder::default();
             let (mut waiting, mut read) = (std::mem::take(&mut batch).into_iter(), VecDeque::new());
             while let Some(next) = waiting.as_slice().first() {
                 if matches!(next, Outgoing::Read { .. }) && read.is_empty() {
@@ -150,27 +152,27 @@ impl Services {
             return Some(*event);
         };
         let read = match read.unwrap_or_else(|| Err("it was not read".to_owned())) {
-            Ok(read) => self.join(event.shard + 1, &pieces, read).await,
+            Ok(read) => self.assemble_body(event.shard + 1, &pieces, read).await,
             Err(reason) => Err(reason),
         };
-        match read.and_then(|body| checked(handout, body)) {
+        match read.and_then(|body| verify_body(handout, body)) {
             Ok(body) => {
                 handout.body = body;
                 Some(*event)
             }
             Err(reason) => {
                 let item = handout.item.as_ref().and_then(leader::item_id)?;
-                tracing::warn!(message = %item.message, number = item.number, shard = event.shard, again = id.again, reason,
+                tracing::warn!(message = %item.message, number = item.number, shard = event.shard, again = id.is_retry, reason,
                     "a body cannot be read for its handout");
-                let what = Unreadable {
+                let what = UnreadableBody {
                     shard: event.shard,
                     item,
-                    token: queue::Token(handout.token),
+                    token: queue::LeaseToken(handout.token),
                     session: queue::LeaseSessionId(handout.session),
                     id,
                     reason,
                 };
-                let _ = self.mail.state.send(StateEvent::Unreadable(what));
+                let _ = self.mailboxes.state.send(StateEvent::Unreadable(what));
                 None
             }
         }
@@ -178,7 +180,7 @@ impl Services {
 }
 
 /// The body that was read, when it is the one that the edge sent.
-fn checked(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, String> {
+fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, String> {
     let Some(message) = &handout.message else {
         return Err("the handout has no message".to_owned());
     };
@@ -186,7 +188,7 @@ fn checked(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, St
         let (read, size) = (body.len(), message.size);
         return Err(format!("the log has {read} of its {size} octets"));
     }
-    if !proto::body_digest(message).is_some_and(|wanted| wanted.is_of(&body)) {
+    if !proto::body_digest(message).is_some_and(|wanted| wanted.matches(&body)) {
         metrics::counter!("postroad_bodies_damaged_total").increment(1);
         return Err("it does not have the digest that it was accepted with".to_owned());
     }
@@ -195,12 +197,12 @@ fn checked(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, St
 
 /// The next frame of a stream.
 #[derive(Default)]
-struct Frame {
+struct FrameBuilder {
     events: v1::LeaseEvents,
     bytes: usize,
 }
 
-impl Frame {
+impl FrameBuilder {
     /// Takes an event. What was there comes back when both together would be too much.
     fn push(&mut self, event: v1::LeaseEvent) -> Option<v1::LeaseEvents> {
         // All of it: a hundred long addresses are more than the body of most mail.
@@ -235,7 +237,7 @@ mod tests {
 
     /// A frame counted bodies alone: with many long addresses it was more than gRPC takes, and the stream ended at every try.
     #[test]
-    fn a_frame_counts_the_addresses_of_its_handouts_too() {
+    fn frame_size_includes_recipient_addresses() {
         let recipient = v1::HandoutRecipient {
             address: "a".repeat(254),
             ..v1::HandoutRecipient::default()
@@ -249,7 +251,7 @@ mod tests {
             what: Some(What::Handout(handout)),
             ..v1::LeaseEvent::default()
         };
-        let (mut frame, mut frames) = (Frame::default(), Vec::new());
+        let (mut frame, mut frames) = (FrameBuilder::default(), Vec::new());
         for _ in 0..EVENTS_PER_FRAME {
             frames.extend(frame.push(event.clone()));
         }

@@ -1,8 +1,8 @@
 //! The Append, Lease and Settle streams for clients in this process.
 
 use futures::StreamExt;
-use proto::client::{FrameStream, LocalNode, Opened};
-use proto::{Right, Role, v1};
+use proto::client::{FrameStream, LocalNode, OpenStreamResult};
+use proto::{Permission, Role, v1};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -12,23 +12,23 @@ use super::Services;
 pub struct LocalServices {
     pub(crate) services: Services,
     /// Ends all streams, as it breaks connections: their tasks keep the store open.
-    pub(crate) cut: CancellationToken,
+    pub(crate) shutdown: CancellationToken,
 }
 
 impl LocalServices {
     /// Serves a stream until its client drops the answers, or until the cut.
     fn open<Q: 'static, A: 'static>(
         &self,
-        (caller, right): (Role, Right),
+        (caller, right): (Role, Permission),
         frames: FrameStream<Q>,
         serve: impl FnOnce(FrameStream<Q>) -> FrameStream<A>,
-    ) -> Opened<A> {
+    ) -> OpenStreamResult<A> {
         if !proto::allowed(caller, right) {
             let text = format!("a node of role {caller} may not {right:?}");
             return Err(Status::permission_denied(text));
         }
         self.services.check_running()?;
-        let over = self.cut.child_token();
+        let over = self.shutdown.child_token();
         let guard = over.clone().drop_guard();
         let answers = serve(frames.take_until(over.cancelled_owned()).boxed());
         let guarded = answers.inspect(move |_| {
@@ -43,22 +43,26 @@ impl LocalNode for LocalServices {
         &self,
         caller: Role,
         frames: FrameStream<v1::AppendFrame>,
-    ) -> Opened<v1::AppendAnswers> {
+    ) -> OpenStreamResult<v1::AppendAnswers> {
         let serve = |frames| self.services.append_stream(frames).boxed();
-        self.open((caller, Right::Append), frames, serve)
+        self.open((caller, Permission::Append), frames, serve)
     }
 
-    fn lease(&self, caller: Role, frames: FrameStream<v1::LeaseFrame>) -> Opened<v1::LeaseEvents> {
+    fn lease(
+        &self,
+        caller: Role,
+        frames: FrameStream<v1::LeaseFrame>,
+    ) -> OpenStreamResult<v1::LeaseEvents> {
         let serve = |frames| self.services.lease_stream(frames).boxed();
-        self.open((caller, Right::Lease), frames, serve)
+        self.open((caller, Permission::Lease), frames, serve)
     }
 
     fn settle(
         &self,
         caller: Role,
         frames: FrameStream<v1::SettleFrame>,
-    ) -> Opened<v1::SettleAnswers> {
+    ) -> OpenStreamResult<v1::SettleAnswers> {
         let serve = |frames| self.services.settle_stream(frames).boxed();
-        self.open((caller, Right::Settle), frames, serve)
+        self.open((caller, Permission::Settle), frames, serve)
     }
 }

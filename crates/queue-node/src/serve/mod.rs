@@ -31,7 +31,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc};
 use crate::config_broadcaster::ConfigBroadcaster;
 use crate::directory::Directory;
 use crate::event::Mailboxes;
-use crate::runtime::{Handshake, Health, Mender};
+use crate::runtime::{BodyRepairer, Handshake, Health};
 use replica::collect::BodyReader;
 use wal::LogReader;
 
@@ -50,10 +50,10 @@ const FRAMES_AHEAD: usize = 16;
 /// What the services of a node share.
 #[derive(Clone)]
 pub struct Services {
-    pub(crate) mail: Mailboxes,
+    pub(crate) mailboxes: Mailboxes,
     pub(crate) directory: Directory,
     pub(crate) bodies: BodyReader,
-    pub(crate) mender: Mender,
+    pub(crate) mender: BodyRepairer,
     pub(crate) health: Health,
     pub(crate) config_broadcaster: ConfigBroadcaster,
     pub(crate) shards: u32,
@@ -62,7 +62,7 @@ pub struct Services {
     pub(crate) settles: Arc<Semaphore>,
     pub(crate) allocation: mpsc::Sender<crate::allocation::Event>,
     /// Held while recipients are reserved for a smart host, or a pause is stored.
-    pub(crate) reserving: Arc<Mutex<()>>,
+    pub(crate) config_write_lock: Arc<Mutex<()>>,
     pub(crate) next_stream: Arc<AtomicU64>,
 }
 
@@ -72,10 +72,10 @@ impl Services {
     /// # Errors
     /// The allocator's thread cannot be started.
     pub fn new(
-        mail: Mailboxes,
+        mailboxes: Mailboxes,
         directory: Directory,
         bodies: BodyReader,
-        mender: Mender,
+        mender: BodyRepairer,
         health: Health,
         config_broadcaster: ConfigBroadcaster,
         shards: u32,
@@ -83,7 +83,7 @@ impl Services {
         Ok(Services {
             node: directory.own(),
             allocation: crate::allocation::spawn(directory.clone(), config_broadcaster.clone())?,
-            mail,
+            mailboxes,
             directory,
             bodies,
             mender,
@@ -92,7 +92,7 @@ impl Services {
             shards,
             appends: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
             settles: Arc::new(Semaphore::new(SETTLES_MAX)),
-            reserving: Arc::default(),
+            config_write_lock: Arc::default(),
             next_stream: Arc::new(AtomicU64::new(1)),
         })
     }
@@ -118,13 +118,13 @@ pub struct PeerServices {
 /// What the peer services need once the threads run.
 pub struct PeerRunning {
     /// The mailboxes.
-    pub mail: Mailboxes,
+    pub mailboxes: Mailboxes,
     /// Who is heard of.
     pub directory: Directory,
     /// Why the node stopped, if it did.
     pub health: Health,
     /// What it does with what the control group's leader says.
-    pub steered: crate::runtime::SteerHandler,
+    pub steer_handler: crate::runtime::SteerHandler,
     /// Entries back.
     pub reader: LogReader,
     /// Entries that are read for other replicas at once.
@@ -134,15 +134,16 @@ pub struct PeerRunning {
 }
 
 /// A gRPC answer stream that is fed by a channel.
-pub(crate) type Answers<T> = tokio_stream::wrappers::ReceiverStream<Result<T, tonic::Status>>;
+pub(crate) type ResponseStream<T> =
+    tokio_stream::wrappers::ReceiverStream<Result<T, tonic::Status>>;
 
 /// A gRPC answer stream whose frames take the answers that wait when HTTP/2 asks for the next one.
-pub struct Gathered<T, F> {
+pub struct BatchedStream<T, F> {
     answers: mpsc::UnboundedReceiver<T>,
     frame: fn(Vec<T>) -> F,
 }
 
-impl<T, F> tokio_stream::Stream for Gathered<T, F> {
+impl<T, F> tokio_stream::Stream for BatchedStream<T, F> {
     type Item = Result<F, tonic::Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -155,5 +156,5 @@ impl<T, F> tokio_stream::Stream for Gathered<T, F> {
     }
 }
 
-type AppendAnswers = Gathered<v1::AppendAnswer, v1::AppendAnswers>;
-type SettleAnswers = Gathered<v1::SettleAnswer, v1::SettleAnswers>;
+type AppendAnswers = BatchedStream<v1::AppendAnswer, v1::AppendAnswers>;
+type SettleAnswers = BatchedStream<v1::SettleAnswer, v1::SettleAnswers>;

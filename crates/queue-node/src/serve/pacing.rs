@@ -5,34 +5,34 @@ use std::sync::atomic::Ordering;
 use prost::Message;
 use proto::v1;
 use proto::v1::pacing_server::Pacing;
-use proto::{Right, require};
+use proto::{Permission, require};
 use queue::config::Configuration;
-use replica::wire::config::put_asked;
+use replica::wire::config::put_from_request;
 use resource::document::{AccountBody, DocumentKey, DocumentKind, DomainBody};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::admin::answered;
+use super::admin::await_response;
 use super::reserve::unix_ms;
-use super::{Answers, Services};
+use super::{ResponseStream, Services};
 use crate::allocation::{Event, pauses};
 use crate::event::{PutCall, StateEvent};
 
 /// Answers ahead of the HTTP/2 window. A node that is further behind loses its stream.
-const ANSWERS_AHEAD: usize = 256;
+const RESPONSE_BUFFER: usize = 256;
 
 #[tonic::async_trait]
 impl Pacing for Services {
-    type ShareStream = Answers<v1::ShareAnswer>;
+    type ShareStream = ResponseStream<v1::ShareAnswer>;
 
     async fn share(
         &self,
         request: Request<Streaming<v1::ShareReport>>,
     ) -> Result<Response<Self::ShareStream>, Status> {
-        require(&request, Right::Lease)?;
+        require(&request, Permission::Lease)?;
         self.check_running()?;
         let stream = self.next_stream.fetch_add(1, Ordering::Relaxed);
-        let (to, answers) = mpsc::channel(ANSWERS_AHEAD);
+        let (to, answers) = mpsc::channel(RESPONSE_BUFFER);
         let (events, mut reports) = (self.allocation.clone(), request.into_inner());
         tokio::spawn(async move {
             let _ = events.send(Event::Connected(stream, to)).await;
@@ -41,14 +41,14 @@ impl Pacing for Services {
             }
             let _ = events.send(Event::Disconnected(stream)).await;
         });
-        Ok(Response::new(Answers::new(answers)))
+        Ok(Response::new(ResponseStream::new(answers)))
     }
 
     async fn pause(
         &self,
         request: Request<v1::PauseRequest>,
     ) -> Result<Response<v1::PauseResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         self.check_running()?;
         let request = request.into_inner();
         let mut response = self.store_pause(&request).await?;
@@ -69,7 +69,7 @@ impl Pacing for Services {
         &self,
         request: Request<v1::WhyRequest>,
     ) -> Result<Response<v1::WhyResponse>, Status> {
-        require(&request, Right::Admin)?;
+        require(&request, Permission::Admin)?;
         self.check_running()?;
         let request = request.into_inner();
         let names = [
@@ -119,12 +119,12 @@ impl Services {
     async fn store_pause(&self, request: &v1::PauseRequest) -> Result<v1::PauseResponse, Status> {
         let mut response = v1::PauseResponse::default();
         // One after the other: each write names the one before.
-        let _turn = self.reserving.lock().await;
+        let _turn = self.config_write_lock.lock().await;
         if self.config_broadcaster.watch().borrow().is_none() {
             response.not_leader = Some(self.leader());
             return Ok(response);
         }
-        let decide = |all: &_| pauses::decide(all, request, unix_ms());
+        let decide = |all: &_| pauses::apply_request(all, request, unix_ms());
         let put = match self.config_broadcaster.read(decide) {
             Ok((pauses, put)) => {
                 response.pauses = pauses;
@@ -138,13 +138,13 @@ impl Services {
         let Some(put) = put else {
             return Ok(response);
         };
-        let put = put_asked(put).map_err(|error| Status::internal(error.to_string()))?;
+        let put = put_from_request(put).map_err(|error| Status::internal(error.to_string()))?;
         let (to, answer) = oneshot::channel();
         let _ = self
-            .mail
+            .mailboxes
             .state
             .send(StateEvent::Put(PutCall { put, answer: to }));
-        let answer = answered(answer).await?;
+        let answer = await_response(answer).await?;
         response.changed = answer.outcome() == v1::PutConfigOutcome::Accepted;
         if !response.changed && answer.not_leader.is_none() {
             let text = format!("the pause could not be stored: {}", answer.text);

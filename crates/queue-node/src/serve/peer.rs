@@ -6,30 +6,30 @@ use bytes::Bytes;
 use proto::v1;
 use proto::v1::peer_server::Peer;
 use proto::v1::snapshot_chunk::What::Begin;
-use proto::{LogLimiter, Right, require};
+use proto::{LogLimiter, Permission, require};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, PeerRunning, PeerServices};
+use super::{PeerRunning, PeerServices, ResponseStream};
 use crate::event::{RaftEvent, StateEvent};
 
 /// Of refused frames one in so long is written to the log: a replica that is refused tries ten times a second.
-const REFUSED_LOGGED: Duration = Duration::from_secs(10);
+const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-static REFUSED: LogLimiter = LogLimiter::new(REFUSED_LOGGED);
+static REJECT_LOG_LIMITER: LogLimiter = LogLimiter::new(REJECT_LOG_INTERVAL);
 
 /// How long the first chunk of a snapshot may take.
-const FIRST_CHUNK: std::time::Duration = std::time::Duration::from_secs(10);
+const FIRST_CHUNK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 #[tonic::async_trait]
 impl Peer for PeerServices {
-    type ExchangeStream = Answers<v1::PeerAck>;
+    type ExchangeStream = ResponseStream<v1::PeerAck>;
 
     async fn exchange(
         &self,
         request: Request<Streaming<v1::PeerFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let identity = require(&request, Right::Peer)?;
+        let identity = require(&request, Permission::Peer)?;
         if self.running.get().is_none() {
             return Err(Status::unavailable("this node is still starting"));
         }
@@ -46,9 +46,9 @@ impl Peer for PeerServices {
                     () = to.closed() => return,
                 };
                 let Ok(Some(frame)) = frame else { return };
-                if let Err(status) = services.take(running, &identity.name, frame) {
+                if let Err(status) = services.handle_frame(running, &identity.name, frame) {
                     metrics::counter!("postroad_peer_refused_total").increment(1);
-                    if let Some(withheld) = REFUSED.pass(Instant::now()) {
+                    if let Some(withheld) = REJECT_LOG_LIMITER.try_log(Instant::now()) {
                         tracing::warn!(
                             from = identity.name,
                             error = status.message(),
@@ -70,12 +70,12 @@ impl Peer for PeerServices {
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::SnapshotStaged>, Status> {
-        let identity = require(&request, Right::Peer)?;
+        let identity = require(&request, Permission::Peer)?;
         let Some(running) = self.running.get() else {
             return Err(Status::unavailable("this node is still starting"));
         };
         let mut chunks = request.into_inner();
-        let first = tokio::time::timeout(FIRST_CHUNK, chunks.message()).await;
+        let first = tokio::time::timeout(FIRST_CHUNK_TIMEOUT, chunks.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("no chunk came"))??;
         let Some(Begin(frame)) = first.and_then(|chunk| chunk.what) else {
             return Err(Status::invalid_argument(
@@ -102,7 +102,7 @@ impl Peer for PeerServices {
         &self,
         request: Request<v1::Introduction>,
     ) -> Result<Response<v1::Introduction>, Status> {
-        let identity = require(&request, Right::Peer)?;
+        let identity = require(&request, Permission::Peer)?;
         let introduction = request.into_inner();
         if identity.name != introduction.node.to_string() {
             let text = format!(
@@ -118,14 +118,14 @@ impl Peer for PeerServices {
         &self,
         request: Request<v1::SteerRequest>,
     ) -> Result<Response<v1::SteerReport>, Status> {
-        let identity = require(&request, Right::Peer)?;
+        let identity = require(&request, Permission::Peer)?;
         let request = request.into_inner();
         let report = match self.running.get() {
-            Some(running) => running.steered.take(&identity.name, &request).await,
+            Some(running) => running.steer_handler.handle(&identity.name, &request).await,
             // A node that waits to be added: this is how it hears that it was.
             None => {
                 let mut report = self.handshake.report();
-                if let Err(refusal) = self.handshake.steered(&identity.name, &request) {
+                if let Err(refusal) = self.handshake.apply_steer_request(&identity.name, &request) {
                     report.refusal = refusal;
                 }
                 report
@@ -138,7 +138,7 @@ impl Peer for PeerServices {
         &self,
         request: Request<v1::FetchEntryRequest>,
     ) -> Result<Response<v1::FetchEntryResponse>, Status> {
-        let identity = require(&request, Right::Peer)?;
+        let identity = require(&request, Permission::Peer)?;
         let request = request.into_inner();
         let Some(running) = self.running.get() else {
             return Err(Status::unavailable("this node is still starting"));
@@ -159,14 +159,16 @@ impl Peer for PeerServices {
                 "this replica node has stopped: {reason}"
             )));
         }
-        let given = Self::give(running, request.group, request.index, request.whole).await?;
+        let given =
+            Self::read_committed_entry(running, request.group, request.index, request.whole)
+                .await?;
         Ok(Response::new(given))
     }
 }
 
 impl PeerServices {
     /// The octets of a committed entry: from the log while it holds the entry, else from wherever its data is kept.
-    async fn give(
+    async fn read_committed_entry(
         running: &PeerRunning,
         group: u32,
         index: u64,
@@ -175,7 +177,7 @@ impl PeerServices {
         let ended = |_| Status::unavailable("this node ends");
         let _permit = running.fetches.acquire().await;
         let (reply, in_log) = oneshot::channel();
-        running.mail.raft.send(RaftEvent::Locate {
+        running.mailboxes.raft.send(RaftEvent::Locate {
             group,
             index,
             reply,
@@ -183,7 +185,7 @@ impl PeerServices {
         let mut places = vec![in_log.await.map_err(ended)?];
         if !whole {
             let (reply, kept) = oneshot::channel();
-            let _ = running.mail.state.send(StateEvent::LocateBody {
+            let _ = running.mailboxes.state.send(StateEvent::LocateBody {
                 group,
                 index,
                 reply,
@@ -215,7 +217,12 @@ impl PeerServices {
         Ok(v1::FetchEntryResponse::default())
     }
 
-    fn take(&self, running: &PeerRunning, name: &str, frame: v1::PeerFrame) -> Result<(), Status> {
+    fn handle_frame(
+        &self,
+        running: &PeerRunning,
+        name: &str,
+        frame: v1::PeerFrame,
+    ) -> Result<(), Status> {
         self.handshake
             .check_frame(name, &frame)
             .map_err(Status::failed_precondition)?;
@@ -224,19 +231,23 @@ impl PeerServices {
                 "this replica node has stopped: {reason}"
             )));
         }
-        if running
-            .directory
-            .heard(frame.from_node, frame.wall_ms, frame.full, Instant::now())
-        {
-            running.mail.raft.send(RaftEvent::Full {
+        if running.directory.record_peer_status(
+            frame.from_node,
+            frame.wall_ms,
+            frame.full,
+            Instant::now(),
+        ) {
+            running.mailboxes.raft.send(RaftEvent::Full {
                 node: frame.from_node,
                 full: frame.full,
             });
         }
-        running.directory.hear_leads(frame.from_node, &frame.leads);
         running
             .directory
-            .heard_state_machine(frame.from_node, frame.state_machine);
+            .record_peer_leads(frame.from_node, &frame.leads);
+        running
+            .directory
+            .record_state_machine_version(frame.from_node, frame.state_machine);
         for found in &frame.digests {
             let Ok(digest) = <[u8; 16]>::try_from(&found.digest[..]) else {
                 return Err(Status::invalid_argument("a digest of rows has 16 octets"));
@@ -244,9 +255,12 @@ impl PeerServices {
             let judgement =
                 running
                     .directory
-                    .digested(found.group, found.index, frame.from_node, digest);
-            if running.health.judge(found.group, &judgement) {
-                running.mail.raft.send(RaftEvent::Stop);
+                    .record_digest(found.group, found.index, frame.from_node, digest);
+            if running
+                .health
+                .handle_digest_comparison(found.group, &judgement)
+            {
+                running.mailboxes.raft.send(RaftEvent::Stop);
                 let text = "this replica node has stopped: its rows differ from the others'";
                 return Err(Status::unavailable(text));
             }
@@ -265,7 +279,7 @@ impl PeerServices {
             }
             messages.push((group, message));
         }
-        running.mail.raft.handle(RaftEvent::Peer(messages));
+        running.mailboxes.raft.handle(RaftEvent::Peer(messages));
         Ok(())
     }
 }

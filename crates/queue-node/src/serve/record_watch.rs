@@ -9,7 +9,7 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{Answers, Services};
+use super::{ResponseStream, Services};
 use crate::event::{RecordsCall, RecordsChanged};
 
 /// Frames ahead of the HTTP/2 window; each has up to a page of keys.
@@ -28,7 +28,7 @@ impl Services {
         &self,
         shard: u32,
         prefix: Bytes,
-    ) -> Answers<v1::WatchRecordsResponse> {
+    ) -> ResponseStream<v1::WatchRecordsResponse> {
         let (to, stream) = mpsc::channel(FRAMES_AHEAD);
         let watch = Watch {
             shard,
@@ -37,7 +37,7 @@ impl Services {
             to,
         };
         tokio::spawn(watch.run(self.clone()));
-        Answers::new(stream)
+        ResponseStream::new(stream)
     }
 }
 
@@ -45,7 +45,7 @@ impl Services {
 impl Watch {
     async fn run(mut self, services: Services) -> Option<()> {
         let feed = services
-            .ask_records(self.shard, RecordsCall::Subscribe)
+            .send_records_call(self.shard, RecordsCall::Subscribe)
             .await;
         let not_leader = services
             .records_leader(self.shard)

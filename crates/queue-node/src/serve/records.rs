@@ -4,13 +4,13 @@ use bytes::Bytes;
 use proto::client::{RECORD_GETS_MAX, RECORD_KEY_MAX};
 use proto::identity::tenant_scope;
 use proto::v1::records_server::Records;
-use proto::{Right, require, v1};
+use proto::{Permission, require, v1};
 use replica::state::RecordPage;
 use replica::wire::log::batch_from_request;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status};
 
-use super::{Answers, Services};
+use super::{ResponseStream, Services};
 use crate::event::{RecordClock, RecordsCall, StateEvent};
 
 /// Gets and pages that a process works on at once. Further ones wait here instead of in front of mail.
@@ -20,14 +20,14 @@ static READS: Semaphore = Semaphore::const_new(READS_MAX);
 
 #[tonic::async_trait]
 impl Records for Services {
-    type WatchStream = Answers<v1::WatchRecordsResponse>;
+    type WatchStream = ResponseStream<v1::WatchRecordsResponse>;
 
     async fn write(
         &self,
         request: Request<v1::WriteRecordsRequest>,
     ) -> Result<Response<v1::WriteRecordsResponse>, Status> {
         let shard = request.get_ref().shard;
-        let scope = self.admit_records(&request, shard)?;
+        let scope = self.authorize_records_call(&request, shard)?;
         let request = request.into_inner();
         for write in &request.writes {
             check_key(scope.as_deref(), &write.key)?;
@@ -37,9 +37,9 @@ impl Records for Services {
         }
         let batch = batch_from_request(request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let quota = queue::LIST_OCTETS_MAX / u64::from(self.shards);
+        let quota = queue::LIST_BYTES_MAX / u64::from(self.shards);
         let answer = self
-            .ask_records(shard, |to| RecordsCall::Write(batch, quota, to))
+            .send_records_call(shard, |to| RecordsCall::Write(batch, quota, to))
             .await;
         let answer = answer.unwrap_or_else(|| v1::WriteRecordsResponse {
             not_leader: self.records_leader(shard),
@@ -47,7 +47,7 @@ impl Records for Services {
         });
         // Clients hear of a new version a moment before the shards have raised theirs.
         if answer.outcome() == v1::WriteRecordsOutcome::OldFormat
-            && self.directory.allowed() >= queue::version::RECORDS
+            && self.directory.allowed_version() >= queue::version::RECORDS
         {
             return Err(Status::unavailable(answer.text));
         }
@@ -58,7 +58,7 @@ impl Records for Services {
         &self,
         request: Request<v1::GetRecordsRequest>,
     ) -> Result<Response<v1::GetRecordsResponse>, Status> {
-        let scope = self.admit_records(&request, request.get_ref().shard)?;
+        let scope = self.authorize_records_call(&request, request.get_ref().shard)?;
         let v1::GetRecordsRequest { shard, mut keys } = request.into_inner();
         if keys.len() > RECORD_GETS_MAX {
             let text = format!(
@@ -75,7 +75,7 @@ impl Records for Services {
         let _permit = READS.acquire().await;
         let mut answer = v1::GetRecordsResponse::default();
         match self
-            .ask_records(shard, |to| RecordsCall::Get(keys, to))
+            .send_records_call(shard, |to| RecordsCall::Get(keys, to))
             .await
         {
             Some(records) => answer.records = records,
@@ -89,7 +89,7 @@ impl Records for Services {
         request: Request<v1::ListRecordsRequest>,
     ) -> Result<Response<v1::ListRecordsResponse>, Status> {
         let shard = request.get_ref().shard;
-        let scope = self.admit_records(&request, shard)?;
+        let scope = self.authorize_records_call(&request, shard)?;
         let request = request.into_inner();
         check_key(scope.as_deref(), &request.prefix)?;
         check_key(None, &request.after)?;
@@ -111,7 +111,7 @@ impl Records for Services {
         &self,
         request: Request<v1::WatchRecordsRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let scope = self.admit_records(&request, request.get_ref().shard)?;
+        let scope = self.authorize_records_call(&request, request.get_ref().shard)?;
         let v1::WatchRecordsRequest { shard, prefix } = request.into_inner();
         check_key(scope.as_deref(), &prefix)?;
         Ok(Response::new(self.watch_records(shard, prefix)))
@@ -120,8 +120,12 @@ impl Records for Services {
 
 impl Services {
     /// The checks of every call. Returns the prefix that a tenant is confined to.
-    fn admit_records<T>(&self, request: &Request<T>, shard: u32) -> Result<Option<String>, Status> {
-        require(request, Right::Records)?;
+    fn authorize_records_call<T>(
+        &self,
+        request: &Request<T>,
+        shard: u32,
+    ) -> Result<Option<String>, Status> {
+        require(request, Permission::Records)?;
         self.check_running()?;
         if shard >= self.shards {
             let text = format!(
@@ -134,14 +138,14 @@ impl Services {
     }
 
     /// `None`: this node does not lead the shard, or is stopping.
-    pub(super) async fn ask_records<T>(
+    pub(super) async fn send_records_call<T>(
         &self,
         shard: u32,
         call: impl FnOnce(oneshot::Sender<T>) -> RecordsCall,
     ) -> Option<T> {
         let (to, answer) = oneshot::channel();
         let _ = self
-            .mail
+            .mailboxes
             .state
             .send(StateEvent::Records(shard + 1, call(to)));
         answer.await.ok()
@@ -152,13 +156,13 @@ impl Services {
         Some(v1::NotLeader { leader_address })
     }
 
-    /// A page with the applied index and cluster time that it belongs to; `None` as in [`Services::ask_records`].
+    /// A page with the applied index and cluster time that it belongs to; `None` as in [`Services::send_records_call`].
     pub(super) async fn record_page(
         &self,
         request: v1::ListRecordsRequest,
     ) -> Result<Option<(RecordPage, u64, RecordClock)>, Status> {
         let (permit, shard) = (READS.acquire().await, request.shard);
-        let scan = self.ask_records(shard, |to| RecordsCall::Scan(request, to));
+        let scan = self.send_records_call(shard, |to| RecordsCall::Scan(request, to));
         let Some((scan, index, time)) = scan.await else {
             return Ok(None);
         };

@@ -7,44 +7,44 @@ use bytes::Bytes;
 use prost::Message;
 use proto::v1;
 use queue::config::Configuration;
-use replica::wire::config::put_asked;
+use replica::wire::config::put_from_request;
 use resource::document::{RESERVED_RECIPIENTS, sha256};
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::Services;
-use super::admin::answered;
+use super::admin::await_response;
 use crate::event::{PutCall, StateEvent};
-use crate::reserved::{self, Reserved};
+use crate::reserved::{self, Reservation};
 
 /// As whom the documents are written.
 const WRITER: &str = "postroad-reserved-recipients";
 /// Octets of an account's name.
-const ACCOUNT_OCTETS_MAX: usize = 64;
+const ACCOUNT_BYTES_MAX: usize = 64;
 /// Another leader may have written meanwhile, or this one under another leader's eyes.
-const TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 /// Accounts of which nothing counts any more go with a write, so many at once.
-const GONE_AT_ONCE: usize = 20;
+const MAX_DELETES_PER_WRITE: usize = 20;
 
 impl Services {
     pub(super) async fn reserve(
         &self,
-        asked: v1::ReserveRecipientsRequest,
+        request: v1::ReserveRecipientsRequest,
     ) -> Result<v1::ReserveRecipientsResponse, Status> {
         let good = |account: &str| account.bytes().all(|b| b.is_ascii_alphanumeric());
-        if !(1..=ACCOUNT_OCTETS_MAX).contains(&asked.account.len()) || !good(&asked.account) {
+        if !(1..=ACCOUNT_BYTES_MAX).contains(&request.account.len()) || !good(&request.account) {
             let text = "an account's name has 1 to 64 letters and digits";
             return Err(Status::invalid_argument(text));
         }
         // One after the other: each write names the one before.
-        let _turn = self.reserving.lock().await;
-        let mut why = String::new();
-        for _ in 0..TRIES {
+        let _turn = self.config_write_lock.lock().await;
+        let mut last_error = String::new();
+        for _ in 0..MAX_ATTEMPTS {
             if self.config_broadcaster.watch().borrow().is_none() {
-                return Ok(elsewhere(self.leader()));
+                return Ok(not_leader_response(self.leader()));
             }
             let now_ms = unix_ms();
-            let read = |all: &Configuration| choose(all, &asked, now_ms);
+            let read = |all: &Configuration| plan_reservation(all, &request, now_ms);
             let (granted, put) = match self.config_broadcaster.read(read) {
                 Ok(chosen) => chosen,
                 Err(more_at_ms) => {
@@ -54,13 +54,13 @@ impl Services {
                     });
                 }
             };
-            let put = put_asked(put).map_err(|error| Status::internal(error.to_string()))?;
+            let put = put_from_request(put).map_err(|error| Status::internal(error.to_string()))?;
             let (to, answer) = oneshot::channel();
             let call = PutCall { put, answer: to };
-            let _ = self.mail.state.send(StateEvent::Put(call));
-            let answer = answered(answer).await?;
+            let _ = self.mailboxes.state.send(StateEvent::Put(call));
+            let answer = await_response(answer).await?;
             if let Some(not_leader) = answer.not_leader {
-                return Ok(elsewhere(not_leader));
+                return Ok(not_leader_response(not_leader));
             }
             if answer.outcome() == v1::PutConfigOutcome::Accepted {
                 return Ok(v1::ReserveRecipientsResponse {
@@ -68,15 +68,15 @@ impl Services {
                     ..Default::default()
                 });
             }
-            why = answer.text;
+            last_error = answer.text;
         }
         Err(Status::unavailable(format!(
-            "the recipients of a smart host cannot be counted: {why}"
+            "the recipients of a smart host cannot be counted: {last_error}"
         )))
     }
 }
 
-fn elsewhere(leader: v1::NotLeader) -> v1::ReserveRecipientsResponse {
+fn not_leader_response(leader: v1::NotLeader) -> v1::ReserveRecipientsResponse {
     v1::ReserveRecipientsResponse {
         not_leader: Some(leader),
         ..Default::default()
@@ -87,25 +87,25 @@ fn elsewhere(leader: v1::NotLeader) -> v1::ReserveRecipientsResponse {
 ///
 /// # Errors
 /// Nothing is, before this time.
-fn choose(
+fn plan_reservation(
     all: &Configuration,
-    asked: &v1::ReserveRecipientsRequest,
+    request: &v1::ReserveRecipientsRequest,
     now_ms: u64,
 ) -> Result<(u32, v1::PutConfigCommand), u64> {
     let kept = |body: &Bytes| v1::ReservedRecipients::decode(&**body).unwrap_or_default();
-    let key = format!("{RESERVED_RECIPIENTS}smart-host/{}", asked.account);
+    let key = format!("{RESERVED_RECIPIENTS}smart-host/{}", request.account);
     let held = all.documents().get(key.as_str());
     let before = held.map_or_else(Default::default, |held| kept(&held.document.body));
-    let (granted, after) = match reserved::reserve(before, asked.limit, asked.wanted, now_ms) {
-        Reserved::Some(granted, after) => (granted, after),
-        Reserved::Later(more_at_ms) => return Err(more_at_ms),
+    let (granted, after) = match reserved::reserve(before, request.limit, request.wanted, now_ms) {
+        Reservation::Some(granted, after) => (granted, after),
+        Reservation::RetryAt(more_at_ms) => return Err(more_at_ms),
     };
     let ours = all
         .documents()
         .range::<str, _>((Bound::Included(RESERVED_RECIPIENTS), Bound::Unbounded));
     let ours = ours.take_while(|(key, _)| key.starts_with(RESERVED_RECIPIENTS));
     let over = ours.filter(|(other, held)| {
-        let is_over = || reserved::is_over(&kept(&held.document.body), now_ms);
+        let is_over = || reserved::is_expired(&kept(&held.document.body), now_ms);
         ***other != *key && is_over()
     });
     let body = Bytes::from(after.encode_to_vec());
@@ -120,7 +120,7 @@ fn choose(
         writer: WRITER.to_owned(),
         expected: all.writers().get(WRITER).map_or(0, |one| one.revision),
         deletes: over
-            .take(GONE_AT_ONCE)
+            .take(MAX_DELETES_PER_WRITE)
             .map(|(key, _)| key.to_string())
             .collect(),
         upserts: vec![document],
@@ -141,18 +141,19 @@ mod tests {
     const HOUR_MS: u64 = 60 * 60 * 1000;
 
     #[test]
-    fn accounts_are_counted_by_themselves_and_forgotten_when_their_day_is_over() {
+    fn quotas_are_per_account_and_expire_after_a_day() {
         let mut all = Configuration::default();
         let mut revision = 0;
         let mut ask = |account: &str, wanted, hour: u64| {
-            let asked = v1::ReserveRecipientsRequest {
+            let request = v1::ReserveRecipientsRequest {
                 account: account.into(),
                 limit: 100,
                 wanted,
             };
-            let (granted, put) = choose(&all, &asked, hour * HOUR_MS).ok()?;
+            let (granted, put) = plan_reservation(&all, &request, hour * HOUR_MS).ok()?;
             revision += 1;
-            all.apply(revision, &put_asked(put).unwrap()).unwrap();
+            all.apply(revision, &put_from_request(put).unwrap())
+                .unwrap();
             Some((granted, all.documents().len()))
         };
         assert_eq!(ask("a", 90, 1_000), Some((90, 1)));

@@ -3,12 +3,12 @@
 use futures::TryStreamExt;
 use proto::client::FrameStream;
 use proto::v1;
-use queue::{LeaseSessionId, SettleItem, Token};
+use queue::{LeaseSessionId, LeaseToken, SettleItem};
 use replica::wire::log::{WireError, item_ref, result_from_wire};
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Status;
 
-use super::{Gathered, Services, SettleAnswers};
+use super::{BatchedStream, Services, SettleAnswers};
 use crate::event::{SettleCall, SettleReply, StateEvent};
 
 impl Services {
@@ -16,17 +16,17 @@ impl Services {
         let (to, answers) = mpsc::unbounded_channel();
         let services = self.clone();
         tokio::spawn(async move {
-            if let Err(status) = services.take_settles(frames, to).await {
+            if let Err(status) = services.read_settle_requests(frames, to).await {
                 tracing::debug!(%status, "a Settle stream ended");
             }
         });
-        Gathered {
+        BatchedStream {
             answers,
             frame: |answers| v1::SettleAnswers { answers },
         }
     }
 
-    async fn take_settles(
+    async fn read_settle_requests(
         self,
         mut frames: FrameStream<v1::SettleFrame>,
         to: UnboundedSender<v1::SettleAnswer>,
@@ -49,7 +49,7 @@ impl Services {
                     },
                 });
             }
-            let _ = self.mail.state.send(StateEvent::Settles(calls));
+            let _ = self.mailboxes.state.send(StateEvent::Settles(calls));
         }
         Ok(())
     }
@@ -63,7 +63,7 @@ fn parse(request: v1::SettleRequest) -> Result<SettleItem, WireError> {
         .collect::<Result<_, _>>()?;
     Ok(SettleItem {
         item: item_ref(request.item)?,
-        token: Token(request.token),
+        token: LeaseToken(request.token),
         session: LeaseSessionId(request.session),
         release: request.release,
         results,

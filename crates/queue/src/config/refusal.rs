@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{
-    BODY_OCTETS_MAX, DOCUMENTS_MAX, KEY_OCTETS_MAX, OCTETS_MAX, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX,
-    Put, WRITER_OCTETS_MAX, WRITERS_MAX,
+    BODY_BYTES_MAX, DOCUMENTS_MAX, KEY_BYTES_MAX, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, Put,
+    TOTAL_BYTES_MAX, WRITER_BYTES_MAX, WRITERS_MAX,
 };
 
 /// Why a Put is refused.
@@ -46,7 +46,7 @@ pub enum PutRefusal {
     },
     /// The whole would be too large.
     #[error(
-        "the configuration would have {documents} documents and {octets} octets; at most {DOCUMENTS_MAX} and {OCTETS_MAX}: remove \
+        "the configuration would have {documents} documents and {octets} octets; at most {DOCUMENTS_MAX} and {TOTAL_BYTES_MAX}: remove \
          some, or use a second cluster"
     )]
     Full {
@@ -59,7 +59,7 @@ pub enum PutRefusal {
     #[error(
         "{writer} would be one writer more than the {WRITERS_MAX} that there can be; write under a name that exists"
     )]
-    Writers {
+    TooManyWriters {
         /// Which.
         writer: Arc<str>,
     },
@@ -69,7 +69,7 @@ pub enum PutRefusal {
 }
 
 /// A name without anything that could end a row's key, or hide in a terminal.
-fn plain(text: &str, max: usize) -> bool {
+fn is_valid_name(text: &str, max: usize) -> bool {
     !text.is_empty() && text.len() <= max && text.bytes().all(|b| b.is_ascii_graphic())
 }
 
@@ -80,25 +80,25 @@ impl Put {
     /// [`PutRefusal::Invalid`] and [`PutRefusal::TooLarge`].
     pub fn check(&self) -> Result<(), PutRefusal> {
         let invalid = |text: String| Err(PutRefusal::Invalid(text));
-        if !plain(&self.writer, WRITER_OCTETS_MAX) {
+        if !is_valid_name(&self.writer, WRITER_BYTES_MAX) {
             return invalid(format!(
-                "{:?} is no name of a writer: use 1 to {WRITER_OCTETS_MAX} letters, digits and signs",
+                "{:?} is no name of a writer: use 1 to {WRITER_BYTES_MAX} letters, digits and signs",
                 self.writer
             ));
         }
         let documents = self.upserts.len() + self.deletes.len();
-        let octets = self.upserts.iter().map(super::Document::octets);
+        let octets = self.upserts.iter().map(super::Document::size_bytes);
         let octets: usize = octets.chain(self.deletes.iter().map(|key| key.len())).sum();
         if documents > PUT_DOCUMENTS_MAX || octets > PUT_OCTETS_MAX {
             return Err(PutRefusal::TooLarge { documents, octets });
         }
         let mut seen = BTreeSet::new();
         for key in self.upserts.iter().map(|one| &one.key).chain(&self.deletes) {
-            if !plain(key, KEY_OCTETS_MAX)
+            if !is_valid_name(key, KEY_BYTES_MAX)
                 || key.splitn(3, '/').filter(|part| !part.is_empty()).count() != 3
             {
                 return invalid(format!(
-                    "{key:?} is no key of a document: Kind/namespace/name, at most {KEY_OCTETS_MAX} octets"
+                    "{key:?} is no key of a document: Kind/namespace/name, at most {KEY_BYTES_MAX} octets"
                 ));
             }
             if !seen.insert(key) {
@@ -108,10 +108,10 @@ impl Put {
         match self
             .upserts
             .iter()
-            .find(|one| one.body.len() > BODY_OCTETS_MAX)
+            .find(|one| one.body.len() > BODY_BYTES_MAX)
         {
             Some(one) => invalid(format!(
-                "the body of {} has {} octets; at most {BODY_OCTETS_MAX}",
+                "the body of {} has {} octets; at most {BODY_BYTES_MAX}",
                 one.key,
                 one.body.len()
             )),

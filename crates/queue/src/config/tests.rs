@@ -60,11 +60,11 @@ fn another_writer_is_refused_by_name_and_changes_nothing() {
 }
 
 #[test]
-fn a_put_that_comes_twice_is_answered_as_before_and_an_old_one_is_a_conflict() {
+fn repeated_put_is_idempotent_and_stale_put_conflicts() {
     let mut all = Configuration::default();
     let first = put("w", 0, &[("x", "1")]);
     assert_eq!(all.apply(5, &first).unwrap().revision, 5);
-    let again = Accepted {
+    let again = AcceptedPut {
         revision: 5,
         keys: Vec::new(),
     };
@@ -81,7 +81,7 @@ fn a_put_that_comes_twice_is_answered_as_before_and_an_old_one_is_a_conflict() {
 }
 
 #[test]
-fn the_last_of_several_puts_removes_what_none_of_them_named() {
+fn complete_put_deletes_unlisted_documents() {
     let mut all = Configuration::default();
     all.apply(1, &put("w", 0, &[("old", "1"), ("same", "1"), ("x", "1")]))
         .unwrap();
@@ -101,10 +101,10 @@ fn the_last_of_several_puts_removes_what_none_of_them_named() {
 }
 
 #[test]
-fn what_is_too_large_or_no_key_is_refused() {
+fn oversized_puts_and_invalid_keys_are_rejected() {
     let all = Configuration::default();
-    let refused = |upserts: &[(&str, &str)]| all.judge(&put("w", 0, upserts)).unwrap_err();
-    let large = "x".repeat(BODY_OCTETS_MAX + 1);
+    let refused = |upserts: &[(&str, &str)]| all.validate_put(&put("w", 0, upserts)).unwrap_err();
+    let large = "x".repeat(BODY_BYTES_MAX + 1);
     assert!(matches!(refused(&[("a", &large)]), PutRefusal::Invalid(_)));
     assert!(matches!(
         refused(&[("a", ""), ("a", "")]),
@@ -112,20 +112,20 @@ fn what_is_too_large_or_no_key_is_refused() {
     ));
     assert!(matches!(refused(&[("a\0", "")]), PutRefusal::Invalid(_)));
     assert!(matches!(refused(&[("", "")]), PutRefusal::Invalid(_)));
-    let body = "x".repeat(BODY_OCTETS_MAX);
+    let body = "x".repeat(BODY_BYTES_MAX);
     let names: Vec<String> = (0..7).map(|n| n.to_string()).collect();
     let many: Vec<(&str, &str)> = names.iter().map(|n| (n.as_str(), &*body)).collect();
     assert!(matches!(refused(&many), PutRefusal::TooLarge { .. }));
     assert!(matches!(
-        all.judge(&put("", 0, &[])),
+        all.validate_put(&put("", 0, &[])),
         Err(PutRefusal::Invalid(_))
     ));
 }
 
 #[test]
-fn the_whole_is_bounded_and_what_is_replaced_makes_room() {
+fn total_size_is_bounded_and_replacing_frees_space() {
     let mut all = Configuration::default();
-    let body = "x".repeat(BODY_OCTETS_MAX);
+    let body = "x".repeat(BODY_BYTES_MAX);
     let mut revision = 0;
     let full = loop {
         let names: Vec<String> = (0..5).map(|n| format!("{revision}-{n}")).collect();
@@ -136,12 +136,16 @@ fn the_whole_is_bounded_and_what_is_replaced_makes_room() {
         }
     };
     assert!(matches!(full, PutRefusal::Full { .. }), "{full}");
-    assert!(all.octets() <= OCTETS_MAX && all.octets() > OCTETS_MAX - 6 * BODY_OCTETS_MAX);
-    all.judge(&put("w", revision, &[("0-0", &body)])).unwrap();
+    assert!(
+        all.size_bytes() <= TOTAL_BYTES_MAX
+            && all.size_bytes() > TOTAL_BYTES_MAX - 6 * BODY_BYTES_MAX
+    );
+    all.validate_put(&put("w", revision, &[("0-0", &body)]))
+        .unwrap();
     let mut other = put("w", revision, &[("a", "1")]);
     other.complete = true;
     all.apply(revision + 1, &other).unwrap();
-    assert_eq!((all.documents().len(), all.octets()), (1, 9));
+    assert_eq!((all.documents().len(), all.size_bytes()), (1, 9));
 }
 
 /// Somebody who follows, in pages of one change.
@@ -153,7 +157,7 @@ struct Follower {
 
 impl Follower {
     fn begin(all: &Configuration, from: u64, has: BTreeMap<String, Bytes>) -> Follower {
-        let (cursor, whole) = all.begin(from);
+        let (cursor, whole) = all.start_watch(from);
         Follower {
             has: if whole { BTreeMap::new() } else { has },
             cursor,
@@ -162,7 +166,7 @@ impl Follower {
     }
 
     fn step(&mut self, all: &Configuration) {
-        if all.lost(&self.cursor) {
+        if all.is_cursor_expired(&self.cursor) {
             *self = Follower::begin(all, 0, BTreeMap::new());
         }
         let Some((cursor, change)) = all.changes(&self.cursor).next() else {
@@ -223,7 +227,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
 
 proptest! {
     #[test]
-    fn it_does_what_a_plain_map_does_and_followers_have_it(acts in acts()) {
+    fn matches_map_model_and_watchers_converge(acts in acts()) {
         let mut all = Configuration::default();
         // Key to (writer, body).
         let mut model: BTreeMap<String, (usize, Bytes)> = BTreeMap::new();
@@ -259,12 +263,12 @@ proptest! {
                         model.insert(format!("Kind/a/{key}"), (writer, Bytes::from(body)));
                     }
                 }
-                Act::Step(who) => followers[who].step(&all),
-                Act::Away(who) => {
-                    let (revision, has) = (followers[who].revision, followers[who].has.clone());
+                Act::Step(index_of_follower) => followers[index_of_follower].step(&all),
+                Act::Away(index_of_follower) => {
+                    let (revision, has) = (followers[index_of_follower].revision, followers[index_of_follower].has.clone());
                     // He knows only what he had whole.
-                    let whole = all.changes(&followers[who].cursor).next().is_none();
-                    followers[who] = Follower::begin(&all, if whole { revision } else { 0 }, has);
+                    let whole = all.changes(&followers[index_of_follower].cursor).next().is_none();
+                    followers[index_of_follower] = Follower::begin(&all, if whole { revision } else { 0 }, has);
                 }
                 Act::Restart => {
                     all = Configuration::recovered(
@@ -282,8 +286,8 @@ proptest! {
                 all.documents().iter().map(|(key, held)| (key.to_string(), held.document.body.clone())).collect();
             let wanted: BTreeMap<String, Bytes> = model.iter().map(|(key, (_, body))| (key.clone(), body.clone())).collect();
             prop_assert_eq!(&has, &wanted);
-            let octets: usize = wanted.iter().map(|(key, body)| key.len() + body.len()).sum();
-            prop_assert_eq!(all.octets(), octets);
+            let bytes: usize = wanted.iter().map(|(key, body)| key.len() + body.len()).sum();
+            prop_assert_eq!(all.size_bytes(), bytes);
             for follower in &mut followers {
                 if follower.revision == all.revision() && follower.revision > 0 {
                     prop_assert_eq!(&follower.has, &wanted);
@@ -301,7 +305,7 @@ proptest! {
 }
 
 #[test]
-fn what_went_is_forgotten_and_who_was_away_then_gets_all() {
+fn expired_tombstones_force_a_full_snapshot() {
     let mut all = Configuration::default();
     all.apply(1, &put("w", 0, &[("stays", "1"), ("early", "1")]))
         .unwrap();
@@ -317,7 +321,7 @@ fn what_went_is_forgotten_and_who_was_away_then_gets_all() {
     removal.deletes = vec!["Kind/a/early".into()];
     all.apply(2, &removal).unwrap();
     let mut revision = 2;
-    while all.changes.gone.contains_key("Kind/a/early") {
+    while all.changes.tombstones.contains_key("Kind/a/early") {
         let names: Vec<String> = (0..500).map(|n| format!("{revision}-{n}")).collect();
         let some: Vec<(&str, &str)> = names.iter().map(|n| (n.as_str(), "")).collect();
         revision = all
@@ -331,11 +335,11 @@ fn what_went_is_forgotten_and_who_was_away_then_gets_all() {
             .collect();
         revision = all.apply(revision + 1, &removal).unwrap().revision;
     }
-    assert!(all.changes.gone.len() <= GONE_MAX);
-    assert!(all.lost(&away.cursor) && all.lost(&slow.cursor));
-    assert!(all.begin(1).1, "revision 1 gets all");
-    assert!(!all.begin(revision).1);
-    for _ in 0..GONE_MAX + 10 {
+    assert!(all.changes.tombstones.len() <= TOMBSTONES_MAX);
+    assert!(all.is_cursor_expired(&away.cursor) && all.is_cursor_expired(&slow.cursor));
+    assert!(all.start_watch(1).1, "revision 1 gets all");
+    assert!(!all.start_watch(revision).1);
+    for _ in 0..TOMBSTONES_MAX + 10 {
         slow.step(&all);
     }
     assert_eq!(slow.has.keys().collect::<Vec<_>>(), ["Kind/a/stays"]);

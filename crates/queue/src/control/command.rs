@@ -59,14 +59,14 @@ pub enum ControlCommand {
         settled: bool,
     },
     /// A node should not lead for a while.
-    Rest {
+    PauseLeadership {
         /// Its id.
         node: u64,
         /// For how long.
         rest: LeadershipPause,
     },
     /// It may lead again.
-    EndRest {
+    ResumeLeadership {
         /// Its id.
         node: u64,
     },
@@ -100,7 +100,7 @@ pub enum ControlCommand {
 
 impl ControlCommand {
     /// The version of the state machine that brought this command: a program that does not know it cannot read the entry.
-    pub fn since(&self) -> u32 {
+    pub fn min_version(&self) -> u32 {
         match self {
             ControlCommand::SetVersion { version } => (*version).max(version::DOCUMENTS),
             ControlCommand::PutConfig(_)

@@ -35,7 +35,7 @@ pub enum ControlEffect {
         group: u32,
     },
     /// A node rests, or no longer.
-    Rested {
+    LeadershipPauseChanged {
         /// Which.
         node: u64,
     },
@@ -61,7 +61,7 @@ pub enum Refusal {
         "node {node} was known with another disk: its log was lost or replaced. A node id names a disk and is never used \
          again; start it with an empty data directory, --initial-cluster-state existing and a new --node-id above {highest}"
     )]
-    OtherDisk {
+    DiskMismatch {
         /// Which.
         node: u64,
         /// Highest id that was ever used.
@@ -135,7 +135,7 @@ pub enum Refusal {
     #[error(
         "{factor} copies of every group need {factor} nodes, and {nodes} can have one: add nodes first (postroad members add)"
     )]
-    TooFewForCopies {
+    TooFewNodesForFactor {
         /// What was asked for.
         factor: u32,
         /// Nodes that can be given a copy.

@@ -4,7 +4,7 @@
 //! The planner is a descent. A step is taken only when it makes, in this order of weight, less of: replicas on nodes
 //! that must have none, replicas above or below the number of copies, replicas of one group that share a machine, those
 //! that share a zone, and the sum of squares of what nodes hold. Every step lowers that, so repeated steps end; what they
-//! end at is [`Map::desired`]. Without zones and with a machine for each node, that is even within one: where two nodes
+//! end at is [`PlacementMap::desired`]. Without zones and with a machine for each node, that is even within one: where two nodes
 //! differ by two, the fuller one has a group that the other has not.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,11 +18,11 @@ pub struct Node {
     /// May be empty: then it counts as a machine of its own.
     pub machine: Arc<str>,
     /// It may have replicas; if not, it loses those that it has.
-    pub hosts: bool,
+    pub can_host: bool,
     /// It could take one more now: it answers and has room. If not, it keeps what it has, and others are chosen.
-    pub takes: bool,
+    pub accepts_replicas: bool,
     /// It should lead.
-    pub leads: bool,
+    pub can_lead: bool,
 }
 
 /// A group as it is placed.
@@ -58,7 +58,7 @@ pub enum Change {
 
 /// All that the planner looks at.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Map {
+pub struct PlacementMap {
     /// By node id.
     pub nodes: BTreeMap<u64, Node>,
     /// By number.
@@ -68,15 +68,15 @@ pub struct Map {
 }
 
 /// The first map of a cluster: the same on each of its first nodes, which know nothing yet but the list of themselves.
-pub fn first_map(nodes: &[u64], groups: u32, factor: usize) -> Map {
+pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
     let node = Node {
         zone: "".into(),
         machine: "".into(),
-        hosts: true,
-        takes: true,
-        leads: true,
+        can_host: true,
+        accepts_replicas: true,
+        can_lead: true,
     };
-    let mut map = Map {
+    let mut map = PlacementMap {
         nodes: nodes.iter().map(|id| (*id, node.clone())).collect(),
         groups: (0..groups).map(|id| (id, Group::default())).collect(),
         factor,
@@ -96,14 +96,14 @@ pub fn first_map(nodes: &[u64], groups: u32, factor: usize) -> Map {
     map
 }
 
-impl Map {
+impl PlacementMap {
     /// The best step for a group that is not `busy`; `None`: all is as it should be, or nothing can be bettered now.
-    pub fn next(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
+    pub fn next_step(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
         let idle = || self.groups.iter().filter(|(id, _)| !busy.contains(*id));
         idle()
             .find_map(|(id, group)| Some((*id, self.repair(*id, group)?)))
             .or_else(|| idle().find_map(|(id, group)| Some((*id, self.spread(*id, group)?))))
-            .or_else(|| self.even_out(busy))
+            .or_else(|| self.rebalance(busy))
     }
 
     /// Takes a step.
@@ -129,9 +129,9 @@ impl Map {
     }
 
     /// Where repeated steps lead, and how many there are.
-    pub fn desired(&self) -> (Map, usize) {
+    pub fn desired(&self) -> (PlacementMap, usize) {
         let (mut map, mut steps) = (self.clone(), 0);
-        while let Some((group, change)) = map.next(&BTreeSet::new()) {
+        while let Some((group, change)) = map.next_step(&BTreeSet::new()) {
             map.apply(group, change);
             steps += 1;
         }
@@ -139,7 +139,7 @@ impl Map {
     }
 
     /// Replicas on each node.
-    pub fn held(&self) -> BTreeMap<u64, usize> {
+    pub fn replica_counts(&self) -> BTreeMap<u64, usize> {
         let mut held: BTreeMap<u64, usize> = self.nodes.keys().map(|id| (*id, 0)).collect();
         for voter in self.groups.values().flat_map(|group| &group.voters) {
             *held.entry(*voter).or_default() += 1;
@@ -147,18 +147,18 @@ impl Map {
         held
     }
 
-    fn takes(&self, node: u64) -> bool {
+    fn accepts_replicas(&self, node: u64) -> bool {
         self.nodes
             .get(&node)
-            .is_some_and(|node| node.hosts && node.takes)
+            .is_some_and(|node| node.can_host && node.accepts_replicas)
     }
 
-    fn hosts(&self, node: u64) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.hosts)
+    fn can_host(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.can_host)
     }
 
     /// What would fail together with a replica on this node: the group's other replicas on its machine, then in its zone.
-    fn beside(&self, group: &Group, node: u64) -> (usize, usize) {
+    fn colocated(&self, group: &Group, node: u64) -> (usize, usize) {
         let Some(here) = self.nodes.get(&node) else {
             return (0, 0);
         };
@@ -182,10 +182,13 @@ impl Map {
         if let Some(node) = without {
             group.voters.remove(&node);
         }
-        let held = self.held();
-        let takers = self.nodes.iter().filter(|(id, _)| self.takes(**id));
+        let held = self.replica_counts();
+        let takers = self
+            .nodes
+            .iter()
+            .filter(|(id, _)| self.accepts_replicas(**id));
         takers
-            .map(|(id, _)| (self.beside(&group, *id), held[id], *id))
+            .map(|(id, _)| (self.colocated(&group, *id), held[id], *id))
             .filter(|(_, _, id)| !group.voters.contains(id) && Some(*id) != without)
             .min()
             .map(|(_, _, id)| id)
@@ -194,7 +197,7 @@ impl Map {
     /// Replicas on nodes that must have none, and the wrong number of them.
     fn repair(&self, id: u32, group: &Group) -> Option<Change> {
         let surplus = group.voters.len() > self.factor;
-        if let Some(&old) = group.voters.iter().find(|voter| !self.hosts(**voter)) {
+        if let Some(&old) = group.voters.iter().find(|voter| !self.can_host(**voter)) {
             // Without a place for the copy it stays: a group is never left with fewer than it should have.
             return match surplus {
                 true => Some(Change::Remove { node: old }),
@@ -207,11 +210,16 @@ impl Map {
             return self.best_for(id, None).map(|node| Change::Add { node });
         }
         if surplus {
-            let held = self.held();
+            let held = self.replica_counts();
             // One that is silent or full goes first: what stays must be able to go on without it.
             let rank = |voter: &u64| {
-                let beside = self.beside(group, *voter);
-                (!self.takes(*voter), beside, held[voter], *voter)
+                let colocated = self.colocated(group, *voter);
+                (
+                    !self.accepts_replicas(*voter),
+                    colocated,
+                    held[voter],
+                    *voter,
+                )
             };
             let node = group.voters.iter().max_by_key(|voter| rank(voter)).copied();
             return node.map(|node| Change::Remove { node });
@@ -221,33 +229,34 @@ impl Map {
 
     /// Two replicas of a group share a machine or a zone while another has fewer.
     fn spread(&self, id: u32, group: &Group) -> Option<Change> {
-        let held = self.held();
+        let held = self.replica_counts();
         let voters = group.voters.iter();
         let mut crowded: Vec<((usize, usize), usize, u64)> = voters
-            .map(|voter| (self.beside(group, *voter), held[voter], *voter))
+            .map(|voter| (self.colocated(group, *voter), held[voter], *voter))
             .collect();
         crowded.sort_unstable_by(|a, b| b.cmp(a));
-        crowded.into_iter().find_map(|(beside, _, old)| {
+        crowded.into_iter().find_map(|(colocated, _, old)| {
             let new = self.best_for(id, Some(old))?;
-            (self.beside_without(group, new, old) < beside).then_some(Change::Replace { old, new })
+            (self.colocated_without(group, new, old) < colocated)
+                .then_some(Change::Replace { old, new })
         })
     }
 
     /// What a replica on `new` would share once the one on `old` is gone.
-    fn beside_without(&self, group: &Group, new: u64, old: u64) -> (usize, usize) {
+    fn colocated_without(&self, group: &Group, new: u64, old: u64) -> (usize, usize) {
         let mut rest = group.clone();
         rest.voters.remove(&old);
-        self.beside(&rest, new)
+        self.colocated(&rest, new)
     }
 
     /// A replica from a node with many to one with at least two fewer, without crowding a machine or a zone.
-    fn even_out(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
-        let held = self.held();
-        let hosts = held.iter().filter(|(id, _)| self.hosts(**id));
+    fn rebalance(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
+        let held = self.replica_counts();
+        let hosts = held.iter().filter(|(id, _)| self.can_host(**id));
         let mut nodes: Vec<(usize, u64)> = hosts.map(|(id, held)| (*held, *id)).collect();
         nodes.sort_unstable();
         let mut pairs: Vec<(usize, u64, u64)> = Vec::new();
-        for &(few, new) in nodes.iter().filter(|(_, id)| self.takes(*id)) {
+        for &(few, new) in nodes.iter().filter(|(_, id)| self.accepts_replicas(*id)) {
             for &(many, old) in nodes.iter().filter(|(many, _)| *many >= few + 2) {
                 pairs.push((many - few, old, new));
             }
@@ -257,7 +266,7 @@ impl Map {
             let fits = |group: &Group| {
                 group.voters.contains(&old)
                     && !group.voters.contains(&new)
-                    && self.beside_without(group, new, old) <= self.beside(group, old)
+                    && self.colocated_without(group, new, old) <= self.colocated(group, old)
             };
             let mut idle = self.groups.iter().filter(|(id, _)| !busy.contains(*id));
             let (id, _) = idle.find(|(_, group)| fits(group))?;
@@ -286,7 +295,7 @@ impl Map {
                 leaders.insert(*id, leader);
             }
         }
-        while let Some(path) = self.path_down(&leaders, &led) {
+        while let Some(path) = self.find_transfer_path(&leaders, &led) {
             let Some((first, last)) = path.first().zip(path.last()) else {
                 break;
             };
@@ -299,7 +308,7 @@ impl Map {
 
     fn candidates(&self, group: &Group) -> Vec<u64> {
         let known = |id: &&u64| self.nodes.contains_key(*id);
-        let willing = |id: &&u64| self.nodes.get(*id).is_some_and(|node| node.leads);
+        let willing = |id: &&u64| self.nodes.get(*id).is_some_and(|node| node.can_lead);
         let best: Vec<u64> = group.voters.iter().filter(willing).copied().collect();
         match best.is_empty() {
             true => group.voters.iter().filter(known).copied().collect(),
@@ -309,7 +318,7 @@ impl Map {
 
     /// Groups to hand on (group, from, to), one after another, so that a node leads one less and another, which leads at
     /// least two less than that one, leads one more.
-    fn path_down(
+    fn find_transfer_path(
         &self,
         leaders: &BTreeMap<u32, u64>,
         led: &BTreeMap<u64, usize>,
@@ -317,14 +326,14 @@ impl Map {
         let mut starts: Vec<(usize, u64)> = led.iter().map(|(id, count)| (*count, *id)).collect();
         starts.sort_unstable_by(|a, b| b.cmp(a));
         for (most, start) in starts {
-            let mut came: BTreeMap<u64, (u32, u64)> = BTreeMap::new();
+            let mut predecessors: BTreeMap<u64, (u32, u64)> = BTreeMap::new();
             let mut seen = BTreeSet::from([start]);
             let mut queue = VecDeque::from([start]);
             while let Some(at) = queue.pop_front() {
                 if led[&at] + 2 <= most {
                     let mut path = Vec::new();
                     let mut to = at;
-                    while let Some(&(group, from)) = came.get(&to) {
+                    while let Some(&(group, from)) = predecessors.get(&to) {
                         path.push((group, from, to));
                         to = from;
                     }
@@ -338,7 +347,7 @@ impl Map {
                 {
                     for to in self.candidates(group) {
                         if seen.insert(to) {
-                            came.insert(to, (*id, at));
+                            predecessors.insert(to, (*id, at));
                             queue.push_back(to);
                         }
                     }
@@ -351,18 +360,23 @@ impl Map {
 
 impl super::ControlState {
     /// What the planner looks at.
-    pub fn map(&self) -> Map {
-        let worn = |id: u64| {
-            let mut counts = self.placed.iter().filter(|((_, node), _)| *node == id);
+    pub fn map(&self) -> PlacementMap {
+        let is_exhausted = |id: u64| {
+            let mut counts = self
+                .placement_counts
+                .iter()
+                .filter(|((_, node), _)| *node == id);
             counts.any(|(_, count)| *count >= super::PLACEMENTS_MAX)
         };
         let node = |(id, row): (&u64, &super::NodeRow)| {
             let node = Node {
                 zone: row.zone.clone(),
                 machine: row.machine.clone(),
-                hosts: !self.joining.contains(id) && !self.leaving.contains(id) && !worn(*id),
-                takes: true,
-                leads: !self.resting.contains_key(id) && !self.leaving.contains(id),
+                can_host: !self.joining.contains(id)
+                    && !self.leaving.contains(id)
+                    && !is_exhausted(*id),
+                accepts_replicas: true,
+                can_lead: !self.leadership_pauses.contains_key(id) && !self.leaving.contains(id),
             };
             (*id, node)
         };
@@ -370,7 +384,7 @@ impl super::ControlState {
             let (voters, leader) = (group.nodes(), group.leader);
             (*id, Group { voters, leader })
         });
-        Map {
+        PlacementMap {
             nodes: self.nodes.iter().map(node).collect(),
             groups: groups.collect(),
             factor: self

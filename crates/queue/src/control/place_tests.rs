@@ -8,9 +8,9 @@ fn node(zone: &str) -> Node {
     Node {
         zone: zone.into(),
         machine: "".into(),
-        hosts: true,
-        takes: true,
-        leads: true,
+        can_host: true,
+        accepts_replicas: true,
+        can_lead: true,
     }
 }
 
@@ -26,7 +26,7 @@ fn spread(counts: &BTreeMap<u64, usize>, of: impl Fn(u64) -> bool) -> usize {
     }
 }
 
-fn led(map: &Map, leaders: &BTreeMap<u32, u64>) -> BTreeMap<u64, usize> {
+fn led(map: &PlacementMap, leaders: &BTreeMap<u32, u64>) -> BTreeMap<u64, usize> {
     let mut led: BTreeMap<u64, usize> = map.nodes.keys().map(|id| (*id, 0)).collect();
     for leader in leaders.values() {
         *led.entry(*leader).or_default() += 1;
@@ -35,7 +35,7 @@ fn led(map: &Map, leaders: &BTreeMap<u32, u64>) -> BTreeMap<u64, usize> {
 }
 
 /// A cluster that has run: a first map on some of its nodes, then nodes with zones that came and some that go.
-fn cluster() -> impl Strategy<Value = Map> {
+fn cluster() -> impl Strategy<Value = PlacementMap> {
     let factor = prop_oneof![Just(1_usize), Just(3), Just(5)];
     let zones = prop_oneof![Just(1_usize), 1..5_usize];
     (
@@ -50,7 +50,7 @@ fn cluster() -> impl Strategy<Value = Map> {
         .prop_map(|(factor, more, come, go, groups, zones, pick)| {
             let first = factor + more;
             let ids: Vec<u64> = (1..=first as u64).collect();
-            let mut map = first_map(&ids, groups, factor);
+            let mut map = initial_map(&ids, groups, factor);
             for id in 1..=(first + come) as u64 {
                 let zone = format!("z{}", (id ^ (pick >> 8)) % zones as u64);
                 map.nodes
@@ -59,33 +59,33 @@ fn cluster() -> impl Strategy<Value = Map> {
             let room = (first + come - factor).min(go);
             for k in 0..room as u64 {
                 let id = 1 + (pick % 97 + k) % (first + come) as u64;
-                map.nodes.entry(id).and_modify(|node| node.hosts = false);
+                map.nodes.entry(id).and_modify(|node| node.can_host = false);
             }
             map
         })
 }
 
-fn minimal_moves(before: &Map, after: &Map) -> usize {
-    let (before, after) = (before.held(), after.held());
+fn minimal_moves(before: &PlacementMap, after: &PlacementMap) -> usize {
+    let (before, after) = (before.replica_counts(), after.replica_counts());
     let more = |(id, n): (&u64, &usize)| n.saturating_sub(before.get(id).copied().unwrap_or(0));
     after.iter().map(more).sum()
 }
 
 proptest! {
     #[test]
-    fn repeated_steps_end_with_each_group_whole_and_on_nodes_that_stay(map in cluster()) {
+    fn converges_to_full_replication_on_remaining_nodes(map in cluster()) {
         let (end, _) = map.desired();
-        prop_assert_eq!(end.next(&BTreeSet::new()), None);
+        prop_assert_eq!(end.next_step(&BTreeSet::new()), None);
         for group in end.groups.values() {
             prop_assert_eq!(group.voters.len(), map.factor);
-            prop_assert!(group.voters.iter().all(|voter| end.nodes[voter].hosts));
+            prop_assert!(group.voters.iter().all(|voter| end.nodes[voter].can_host));
         }
     }
 
     #[test]
     fn no_step_leaves_a_group_with_fewer_copies(map in cluster()) {
         let mut map = map;
-        while let Some((id, change)) = map.next(&BTreeSet::new()) {
+        while let Some((id, change)) = map.next_step(&BTreeSet::new()) {
             let before = map.groups[&id].voters.len();
             map.apply(id, change);
             prop_assert!(map.groups[&id].voters.len() >= before.min(map.factor));
@@ -94,7 +94,7 @@ proptest! {
     }
 
     #[test]
-    fn a_group_in_the_middle_of_a_step_is_left_alone_and_it_ends_all_the_same(
+    fn busy_groups_are_skipped_and_planning_terminates(
         map in cluster(), seed in any::<u64>()
     ) {
         let (mut map, mut turn, mut idle) = (map, seed, 0);
@@ -102,7 +102,7 @@ proptest! {
             turn = turn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let busy: BTreeSet<u32> = map.groups.keys().copied()
                 .filter(|id| turn >> (id % 60) & 1 == 1).collect();
-            match map.next(&busy) {
+            match map.next_step(&busy) {
                 Some((id, change)) => {
                     prop_assert!(!busy.contains(&id));
                     map.apply(id, change);
@@ -120,17 +120,17 @@ proptest! {
         let (end, _) = map.desired();
         for group in end.groups.values() {
             for old in &group.voters {
-                for (new, node) in end.nodes.iter().filter(|(id, n)| n.hosts && !group.voters.contains(id)) {
+                for (new, node) in end.nodes.iter().filter(|(id, n)| n.can_host && !group.voters.contains(id)) {
                     prop_assert!(
-                        end.beside_without(group, *new, *old) >= end.beside(group, *old),
+                        end.colocated_without(group, *new, *old) >= end.colocated(group, *old),
                         "{} in {} instead of {} would spread better", new, node.zone, old
                     );
                 }
             }
         }
         for zone in end.nodes.values().map(|node| node.zone.clone()).collect::<BTreeSet<_>>() {
-            let of = |id: u64| end.nodes[&id].hosts && end.nodes[&id].zone == zone;
-            prop_assert!(spread(&end.held(), of) <= 1);
+            let of = |id: u64| end.nodes[&id].can_host && end.nodes[&id].zone == zone;
+            prop_assert!(spread(&end.replica_counts(), of) <= 1);
         }
     }
 
@@ -145,9 +145,9 @@ proptest! {
             (node.machine, node.zone) = (format!("m{machine}").into(), format!("z{}", machine % 3).into());
         }
         let (end, _) = map.desired();
-        prop_assert_eq!(end.next(&BTreeSet::new()), None);
+        prop_assert_eq!(end.next_step(&BTreeSet::new()), None);
         let machines_of = |ids: &mut dyn Iterator<Item = u64>| ids.map(|id| end.nodes[&id].machine.clone()).collect::<BTreeSet<_>>().len();
-        let there = machines_of(&mut end.nodes.iter().filter(|(_, node)| node.hosts).map(|(id, _)| *id));
+        let there = machines_of(&mut end.nodes.iter().filter(|(_, node)| node.can_host).map(|(id, _)| *id));
         for group in end.groups.values() {
             prop_assert_eq!(group.voters.len(), end.factor);
             let used = machines_of(&mut group.voters.iter().copied());
@@ -156,13 +156,13 @@ proptest! {
     }
 
     #[test]
-    fn without_zones_replicas_and_leaders_are_even_within_one_and_nothing_moves_twice(map in cluster()) {
+    fn without_zones_placement_is_balanced_with_minimal_moves(map in cluster()) {
         let mut map = map;
         map.nodes.values_mut().for_each(|node| node.zone = "".into());
         let (mut end, steps) = map.desired();
-        let of = |id: u64| map.nodes[&id].hosts;
-        prop_assert!(spread(&end.held(), of) <= 1);
-        let go = |id: &u64| !map.nodes[id].hosts;
+        let of = |id: u64| map.nodes[&id].can_host;
+        prop_assert!(spread(&end.replica_counts(), of) <= 1);
+        let go = |id: &u64| !map.nodes[id].can_host;
         let forced = map.groups.values().flat_map(|group| &group.voters).filter(|id| go(id)).count();
         let least = minimal_moves(&map, &end);
         // A copy that must go may have only a fuller node to go to: another one then makes room there.
@@ -178,11 +178,11 @@ proptest! {
     }
 
     #[test]
-    fn who_should_not_lead_leads_nothing_that_another_could(map in cluster(), rests in 1..12_u64) {
+    fn ineligible_node_leads_only_as_last_resort(map in cluster(), rests in 1..12_u64) {
         let (mut end, _) = map.desired();
-        end.nodes.entry(rests).and_modify(|node| node.leads = false);
+        end.nodes.entry(rests).and_modify(|node| node.can_lead = false);
         for (id, leader) in end.leaders() {
-            let others = end.groups[&id].voters.iter().any(|v| *v != rests && end.nodes[v].leads);
+            let others = end.groups[&id].voters.iter().any(|v| *v != rests && end.nodes[v].can_lead);
             prop_assert!(leader != rests || !others || !end.nodes.contains_key(&rests));
         }
     }
@@ -190,25 +190,25 @@ proptest! {
 
 #[test]
 fn three_nodes_become_six_by_the_fewest_moves() {
-    let mut map = first_map(&[1, 2, 3], 17, 3);
+    let mut map = initial_map(&[1, 2, 3], 17, 3);
     map.nodes.extend((4..=6).map(|id| (id, node(""))));
     let (end, steps) = map.desired();
     // 51 replicas on six nodes: 8 or 9 each, and the fewest moves leave 9 on those that had 17.
     assert_eq!(steps, 24);
-    assert_eq!(spread(&end.held(), |_| true), 1);
+    assert_eq!(spread(&end.replica_counts(), |_| true), 1);
     assert_eq!(spread(&led(&end, &end.leaders()), |_| true), 1);
 }
 
 /// Four pods on three machines: no group may have two copies on the machine with two of them.
 #[test]
-fn two_nodes_of_one_machine_share_no_group_while_another_machine_is_there() {
-    let mut map = first_map(&[1, 2, 3, 4], 16, 3);
+fn colocated_nodes_share_no_group_if_avoidable() {
+    let mut map = initial_map(&[1, 2, 3, 4], 16, 3);
     for (id, machine) in [(1, "a"), (2, "a"), (3, "b"), (4, "c")] {
         map.nodes
             .entry(id)
             .and_modify(|node| node.machine = machine.into());
     }
-    let together = |map: &Map| {
+    let together = |map: &PlacementMap| {
         map.groups
             .values()
             .filter(|group| group.voters.is_superset(&[1, 2].into()))
@@ -220,33 +220,39 @@ fn two_nodes_of_one_machine_share_no_group_while_another_machine_is_there() {
 }
 
 #[test]
-fn a_node_that_goes_without_a_place_for_its_copies_keeps_them() {
-    let mut map = first_map(&[1, 2, 3], 5, 3);
-    map.nodes.entry(2).and_modify(|node| node.hosts = false);
-    assert_eq!(map.next(&BTreeSet::new()), None);
+fn leaving_node_keeps_replicas_without_a_target() {
+    let mut map = initial_map(&[1, 2, 3], 5, 3);
+    map.nodes.entry(2).and_modify(|node| node.can_host = false);
+    assert_eq!(map.next_step(&BTreeSet::new()), None);
 }
 
 /// A node that was added and died before it had a replica was the emptiest, and so the target of every move: none was made.
 #[test]
-fn a_node_that_takes_nothing_now_is_passed_over_and_keeps_what_it_has() {
-    let mut map = first_map(&[1, 2, 3, 4, 5], 6, 3);
+fn unavailable_node_keeps_replicas_but_gets_no_new_ones() {
+    let mut map = initial_map(&[1, 2, 3, 4, 5], 6, 3);
     map.nodes.insert(6, node(""));
-    map.nodes.entry(6).and_modify(|node| node.takes = false);
-    map.nodes.entry(5).and_modify(|node| node.hosts = false);
+    map.nodes
+        .entry(6)
+        .and_modify(|node| node.accepts_replicas = false);
+    map.nodes.entry(5).and_modify(|node| node.can_host = false);
     let (end, _) = map.desired();
-    assert_eq!((end.held()[&5], end.held()[&6]), (0, 0));
+    assert_eq!((end.replica_counts()[&5], end.replica_counts()[&6]), (0, 0));
     assert!(end.groups.values().all(|group| group.voters.len() == 3));
     let mut back = end.clone();
-    back.nodes.entry(6).and_modify(|node| node.takes = true);
+    back.nodes
+        .entry(6)
+        .and_modify(|node| node.accepts_replicas = true);
     let (mut even, _) = back.desired();
-    assert!(spread(&even.held(), |id| id != 5) <= 1);
-    even.nodes.entry(6).and_modify(|node| node.takes = false);
-    assert_eq!(even.next(&BTreeSet::new()), None);
+    assert!(spread(&even.replica_counts(), |id| id != 5) <= 1);
+    even.nodes
+        .entry(6)
+        .and_modify(|node| node.accepts_replicas = false);
+    assert_eq!(even.next_step(&BTreeSet::new()), None);
 }
 
 #[test]
-fn the_first_map_of_three_is_everything_everywhere_with_leaders_in_turn() {
-    let map = first_map(&[1, 2, 3], 5, 3);
+fn initial_three_node_map_has_round_robin_leaders() {
+    let map = initial_map(&[1, 2, 3], 5, 3);
     assert!(map.groups.values().all(|group| group.voters.len() == 3));
     assert_eq!(spread(&led(&map, &map.leaders()), |_| true), 1);
     assert_eq!(
@@ -256,23 +262,25 @@ fn the_first_map_of_three_is_everything_everywhere_with_leaders_in_turn() {
 }
 
 #[test]
-fn more_copies_and_fewer() {
-    let mut map = first_map(&[1, 2, 3, 4, 5], 4, 3);
+fn replication_factor_can_grow_and_shrink() {
+    let mut map = initial_map(&[1, 2, 3, 4, 5], 4, 3);
     map.factor = 5;
     let (mut five, steps) = map.desired();
     assert_eq!(steps, 8);
     five.factor = 1;
     let (one, _) = five.desired();
     assert!(one.groups.values().all(|group| group.voters.len() == 1));
-    assert!(spread(&one.held(), |_| true) <= 1);
+    assert!(spread(&one.replica_counts(), |_| true) <= 1);
 }
 
 /// With a dead node among three copies the single one that is left must not be the dead one.
 #[test]
-fn of_too_many_copies_those_on_nodes_that_take_nothing_go_first() {
+fn surplus_replicas_leave_unavailable_nodes_first() {
     for dead in 1..=5 {
-        let mut map = first_map(&[1, 2, 3, 4, 5], 4, 5);
-        map.nodes.entry(dead).and_modify(|node| node.takes = false);
+        let mut map = initial_map(&[1, 2, 3, 4, 5], 4, 5);
+        map.nodes
+            .entry(dead)
+            .and_modify(|node| node.accepts_replicas = false);
         for factor in [3, 1] {
             map.factor = factor;
             (map, _) = map.desired();

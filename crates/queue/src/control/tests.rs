@@ -98,7 +98,7 @@ fn the_first_create_wins() {
 }
 
 #[test]
-fn a_wiped_disk_an_unknown_lower_id_and_one_that_nobody_added_are_refused() {
+fn wiped_reused_and_unadded_nodes_are_rejected() {
     let mut state = three();
     let refused = |node, why| ControlEffect::Refused { node, why };
     let (node, highest) = (3, 3);
@@ -106,7 +106,7 @@ fn a_wiped_disk_an_unknown_lower_id_and_one_that_nobody_added_are_refused() {
         announce(&mut state, 3, 3),
         ControlEffect::Announced { node }
     );
-    let other = Refusal::OtherDisk { node, highest };
+    let other = Refusal::DiskMismatch { node, highest };
     assert_eq!(announce(&mut state, 3, 2), refused(3, other));
     let unknown = Refusal::NotAdded { node: 4 };
     assert_eq!(announce(&mut state, 4, 2), refused(4, unknown));
@@ -122,7 +122,7 @@ fn a_wiped_disk_an_unknown_lower_id_and_one_that_nobody_added_are_refused() {
 }
 
 #[test]
-fn nobody_announces_himself_before_the_cluster_exists() {
+fn announcement_before_cluster_creation_is_rejected() {
     let why = Refusal::NoCluster { node: 1 };
     assert_eq!(
         announce(&mut ControlState::default(), 1, 1),
@@ -131,16 +131,19 @@ fn nobody_announces_himself_before_the_cluster_exists() {
 }
 
 #[test]
-fn a_node_joins_when_it_was_added_and_has_spoken() {
+fn node_joins_after_add_and_announcement() {
     let mut state = three();
     let added = ControlEffect::Added { node: 4 };
     assert_eq!(add(&mut state, 4), added);
-    assert!(!state.map().nodes[&4].hosts, "nobody has heard of it yet");
+    assert!(
+        !state.map().nodes[&4].can_host,
+        "nobody has heard of it yet"
+    );
     assert_eq!(
         announce(&mut state, 4, 4),
         ControlEffect::Announced { node: 4 }
     );
-    assert!(state.map().nodes[&4].hosts);
+    assert!(state.map().nodes[&4].can_host);
     assert_eq!(&*state.nodes[&4].zone, "z", "what was said for it stays");
     assert_eq!(add(&mut state, 4), added, "it may be said twice");
     assert_eq!(&*state.nodes[&4].peer_address, "n:7000");
@@ -170,7 +173,10 @@ fn never_fewer_nodes_than_copies() {
         "said twice"
     );
     let map = state.map();
-    assert_eq!((map.nodes[&2].hosts, map.nodes[&2].leads), (false, false));
+    assert_eq!(
+        (map.nodes[&2].can_host, map.nodes[&2].can_lead),
+        (false, false)
+    );
     assert!(matches!(
         remove(&mut state, 3),
         ControlEffect::Refused { .. }
@@ -192,7 +198,7 @@ fn never_fewer_nodes_than_copies() {
 }
 
 #[test]
-fn a_node_is_gone_when_its_last_replica_is_and_its_id_never_comes_back() {
+fn node_is_forgotten_after_last_replica_and_id_is_not_reused() {
     let mut state = three();
     add(&mut state, 4);
     announce(&mut state, 4, 4);
@@ -233,7 +239,7 @@ fn a_replica_that_comes_back_is_a_new_peer() {
 
 /// The new node died on the way: the old replica is still a member, and a second one beside it would never be.
 #[test]
-fn a_replica_that_was_to_leave_and_stays_is_who_it_was() {
+fn aborted_move_keeps_the_peer_id() {
     let mut state = three();
     add(&mut state, 4);
     announce(&mut state, 4, 4);
@@ -249,7 +255,7 @@ fn a_replica_that_was_to_leave_and_stays_is_who_it_was() {
 }
 
 #[test]
-fn of_two_decisions_that_saw_the_same_the_first_holds() {
+fn first_of_two_concurrent_placements_wins() {
     let mut state = three();
     let late = ControlCommand::Place {
         group: 1,
@@ -267,20 +273,20 @@ fn of_two_decisions_that_saw_the_same_the_first_holds() {
 }
 
 #[test]
-fn who_rests_does_not_lead() {
+fn paused_node_does_not_lead() {
     let mut state = three();
     let rest = LeadershipPause {
         process: 7,
         until_ms: 9,
     };
-    state.apply(&ControlCommand::Rest { node: 1, rest });
+    state.apply(&ControlCommand::PauseLeadership { node: 1, rest });
     assert!(state.map().leaders().values().all(|leader| *leader != 1));
-    state.apply(&ControlCommand::EndRest { node: 1 });
+    state.apply(&ControlCommand::ResumeLeadership { node: 1 });
     assert!(state.map().leaders().values().any(|leader| *leader == 1));
 }
 
 #[test]
-fn a_new_replica_hears_of_the_members_that_its_groups_log_began_with_whatever_the_copies_are_now() {
+fn initial_members_ignore_replication_factor_changes() {
     let mut state = three();
     let first = state.first_groups();
     assert_eq!(first, state.groups);
@@ -295,7 +301,7 @@ fn a_new_replica_hears_of_the_members_that_its_groups_log_began_with_whatever_th
 }
 
 #[test]
-fn the_number_of_copies_changes_while_there_are_nodes_for_them_and_the_planner_follows() {
+fn replication_factor_change_is_validated_and_planned() {
     let mut state = three();
     let refused = |why| ControlEffect::Refused { node: 0, why };
     for factor in [0, 2, 4, 7] {
@@ -304,7 +310,7 @@ fn the_number_of_copies_changes_while_there_are_nodes_for_them_and_the_planner_f
             refused(Refusal::BadFactor { factor })
         );
     }
-    let few = Refusal::TooFewForCopies {
+    let few = Refusal::TooFewNodesForFactor {
         factor: 5,
         nodes: 3,
     };
@@ -317,7 +323,7 @@ fn the_number_of_copies_changes_while_there_are_nodes_for_them_and_the_planner_f
     for factor in [5, 1, 3] {
         assert_eq!(copies(&mut state, factor), ControlEffect::Copies { factor });
         // One replica of one group at a time.
-        while let Some((id, change)) = state.map().next(&BTreeSet::new()) {
+        while let Some((id, change)) = state.map().next_step(&BTreeSet::new()) {
             let mut map = state.map();
             let before = map.groups[&id].voters.clone();
             map.apply(id, change);
@@ -337,7 +343,7 @@ fn the_number_of_copies_changes_while_there_are_nodes_for_them_and_the_planner_f
 }
 
 #[test]
-fn a_replica_that_comes_back_is_called_otherwise() {
+fn returning_replica_gets_a_new_storage_id() {
     let names: Vec<u32> = (0..3)
         .map(|before| log_group(7, peer_id(9, before)))
         .collect();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mail::Destination;
 
-use super::lane::{Lane, LaneId, first_of};
+use super::lane::{Lane, LaneId, first_lane_key};
 use super::ring::Ring;
 use crate::{ItemId, LaneKey, Timestamp};
 
@@ -20,7 +20,7 @@ pub const FLOWS_MAX: usize = 100_000;
 /// of what is left. So large mail for a host that does not answer leaves something to the others also where several shards
 /// hand it out on the same credit (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches",
 /// 1998). A lane's first item goes out whatever its size, unless all lanes of its destination together hold more than is left.
-pub const OCTETS_SHARE: u64 = 4;
+pub const BYTE_SHARE_DIVISOR: u64 = 4;
 
 /// What a consumer wants of a destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -29,9 +29,9 @@ struct Flow {
     window: Option<u32>,
     busy: Option<Timestamp>,
     /// It is Busy because its hosts said so.
-    answers: bool,
+    is_reachable: bool,
     /// Why it is Busy, for people.
-    why: Option<Arc<str>>,
+    reason: Option<Arc<str>>,
 }
 
 /// What a consumer has of a lane and has not settled.
@@ -39,7 +39,7 @@ struct Flow {
 struct Load {
     items: u32,
     /// Of the credit.
-    octets: u64,
+    size_bytes: u64,
 }
 
 /// A lane from which a consumer gets no items until the park ends.
@@ -47,17 +47,17 @@ struct Load {
 pub(super) struct Park {
     pub(super) until: Timestamp,
     /// For people; it may be empty.
-    pub(super) why: Arc<str>,
+    pub(super) reason: Arc<str>,
 }
 
 /// Whether an item of a lane may go to a consumer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Room {
+pub(super) enum LaneCapacity {
     Open,
     /// The consumer is not there or takes other classes, the lane is Busy or parked, or its window is full.
     Closed,
     /// The lane's octets, or its destination's, would not leave enough of the credit to others.
-    NoOctets,
+    NoByteCredit,
 }
 
 /// See the file's text.
@@ -73,14 +73,14 @@ pub(super) struct Consumer {
     /// The sums of `unsettled`.
     loads: BTreeMap<LaneKey, Load>,
     /// Of all `loads`.
-    octets: u64,
+    size_bytes: u64,
     /// The lane of each unsettled item, and what it takes of the credit. What an earlier leader handed out takes nothing: its
     /// octets came off the credit before this leader got any.
     unsettled: BTreeMap<ItemId, (LaneKey, u64)>,
     /// Lanes that left the ring because their octets or their destination's were too many, each with the number of its refusal.
     /// They come back in that order.
-    full: BTreeMap<LaneKey, u64>,
-    refusals: u64,
+    credit_blocked: BTreeMap<LaneKey, u64>,
+    block_sequence: u64,
 }
 
 impl Consumer {
@@ -96,66 +96,69 @@ impl Consumer {
     pub(super) fn disconnect(&mut self) {
         self.connected = false;
         self.ring = Ring::default();
-        self.full.clear();
+        self.credit_blocked.clear();
     }
 
     pub(super) fn is_connected(&self) -> bool {
         self.connected
     }
 
-    fn takes(&self, class: &str) -> bool {
+    fn accepts_class(&self, class: &str) -> bool {
         let mut classes = self.classes.iter();
         self.connected && (self.classes.is_empty() || classes.any(|taken| **taken == *class))
     }
 
     /// A lane comes to the end of its tenant's part of the ring, if it has something ready and is not there.
     pub(super) fn offer(&mut self, id: LaneId, lane: &Lane) {
-        if lane.is_ready() && self.takes(&lane.key.class) {
+        if lane.is_ready() && self.accepts_class(&lane.key.class) {
             self.ring.push(lane.tenant, id);
         }
     }
 
     /// `left`: octets of the credit.
-    pub(super) fn room(&self, lane: &LaneKey, left: u64) -> Room {
+    pub(super) fn room(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
         match self.own_room(lane, left) {
-            Room::Open if self.holds_more(&lane.destination, left) => Room::NoOctets,
+            LaneCapacity::Open if self.holds_more(&lane.destination, left) => {
+                LaneCapacity::NoByteCredit
+            }
             room => room,
         }
     }
 
     /// Whether the lanes of a destination together hold more than `left`. They are summed only if all destinations together do.
     fn holds_more(&self, destination: &Destination, left: u64) -> bool {
-        if self.octets <= left {
+        if self.size_bytes <= left {
             return false;
         }
         let mut sum = 0u64;
-        let from = self.loads.range(first_of(destination)..);
+        let from = self.loads.range(first_lane_key(destination)..);
         let mut own = from.take_while(|(lane, _)| lane.destination == *destination);
         own.any(|(_, load)| {
-            sum = sum.saturating_add(load.octets);
+            sum = sum.saturating_add(load.size_bytes);
             sum > left
         })
     }
 
     /// [`Consumer::room`] without regard to the other lanes of the destination.
-    fn own_room(&self, lane: &LaneKey, left: u64) -> Room {
+    fn own_room(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
         let window = match self.flows.get(&lane.destination) {
-            Some(flow) if flow.busy.is_some() => return Room::Closed,
+            Some(flow) if flow.busy.is_some() => return LaneCapacity::Closed,
             flow => flow.and_then(|flow| flow.window).unwrap_or(WINDOW_ITEMS),
         };
         let load = self.loads.get(lane).copied().unwrap_or_default();
-        if load.items >= window || !self.takes(&lane.class) || self.parks.contains_key(lane) {
-            Room::Closed
-        } else if load.octets > left / OCTETS_SHARE {
-            Room::NoOctets
+        if load.items >= window || !self.accepts_class(&lane.class) || self.parks.contains_key(lane)
+        {
+            LaneCapacity::Closed
+        } else if load.size_bytes > left / BYTE_SHARE_DIVISOR {
+            LaneCapacity::NoByteCredit
         } else {
-            Room::Open
+            LaneCapacity::Open
         }
     }
 
     /// Whether an item of the lane may go out, given enough credit.
     pub(super) fn is_open(&self, lane: &LaneKey) -> bool {
-        self.room(lane, u64::MAX) != Room::Closed
+        self.room(lane, u64::MAX) != LaneCapacity::Closed
     }
 
     pub(super) fn is_busy(&self, destination: &Destination) -> bool {
@@ -165,39 +168,41 @@ impl Consumer {
     /// Busy, and no host of it can be reached.
     pub(super) fn is_unreached(&self, destination: &Destination) -> bool {
         let flow = self.flows.get(destination);
-        flow.is_some_and(|flow| flow.busy.is_some() && !flow.answers)
+        flow.is_some_and(|flow| flow.busy.is_some() && !flow.is_reachable)
     }
 
-    pub(super) fn set_answers(&mut self, destination: &Destination) {
+    pub(super) fn set_reachable(&mut self, destination: &Destination) {
         if self.is_busy(destination) {
-            self.change(destination, |flow| flow.answers = true);
+            self.change(destination, |flow| flow.is_reachable = true);
         }
     }
 
-    pub(super) fn set_why(&mut self, destination: &Destination, why: &str) {
+    pub(super) fn set_busy_reason(&mut self, destination: &Destination, why: &str) {
         if self.is_busy(destination) {
-            self.change(destination, |flow| flow.why = Some(why.into()));
+            self.change(destination, |flow| flow.reason = Some(why.into()));
         }
     }
 
     /// Until when it is Busy, and why, for people.
     pub(super) fn pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         let flow = self.flows.get(destination)?;
-        let why = || match flow.answers {
+        let why = || match flow.is_reachable {
             true => "its hosts want no mail now".into(),
             false => "its hosts cannot be reached".into(),
         };
-        Some((flow.busy?, flow.why.clone().unwrap_or_else(why)))
+        Some((flow.busy?, flow.reason.clone().unwrap_or_else(why)))
     }
 
     pub(super) fn busy_until(&self, destination: &Destination) -> Option<Timestamp> {
         self.flows.get(destination)?.busy
     }
 
-    /// The lane left the ring for [`Room::NoOctets`].
-    pub(super) fn set_full(&mut self, lane: LaneKey) {
-        self.refusals += 1;
-        self.full.entry(lane).or_insert(self.refusals);
+    /// The lane left the ring for [`LaneCapacity::NoByteCredit`].
+    pub(super) fn block_on_credit(&mut self, lane: LaneKey) {
+        self.block_sequence += 1;
+        self.credit_blocked
+            .entry(lane)
+            .or_insert(self.block_sequence);
     }
 
     /// The lanes whose octets were too many, and are not any more.
@@ -205,55 +210,55 @@ impl Consumer {
         let mut fit = Vec::new();
         // The lanes of a destination lie together, so it is summed once.
         let (mut summed, mut too_many) = (None, false);
-        for lane in self.full.keys() {
+        for lane in self.credit_blocked.keys() {
             if summed.replace(&lane.destination) != Some(&lane.destination) {
                 too_many = self.holds_more(&lane.destination, left);
             }
-            if !too_many && self.own_room(lane, left) != Room::NoOctets {
+            if !too_many && self.own_room(lane, left) != LaneCapacity::NoByteCredit {
                 fit.push(lane.clone());
             }
         }
-        self.take_full(fit)
+        self.take_blocked(fit)
     }
 
-    /// The lanes of a destination that left the ring for [`Room::NoOctets`], whether or not they fit now.
-    pub(super) fn take_full_of(&mut self, destination: &Destination) -> Vec<LaneKey> {
-        if self.full.is_empty() {
+    /// The lanes of a destination that left the ring for [`LaneCapacity::NoByteCredit`], whether or not they fit now.
+    pub(super) fn take_blocked_of(&mut self, destination: &Destination) -> Vec<LaneKey> {
+        if self.credit_blocked.is_empty() {
             return Vec::new();
         }
         let from = self
-            .full
-            .range(first_of(destination)..)
+            .credit_blocked
+            .range(first_lane_key(destination)..)
             .map(|(lane, _)| lane);
         let own = from.take_while(|lane| lane.destination == *destination);
-        self.take_full(own.cloned().collect())
+        self.take_blocked(own.cloned().collect())
     }
 
-    /// Takes these lanes out of `full`, and gives them in the order of their refusal.
-    fn take_full(&mut self, mut lanes: Vec<LaneKey>) -> Vec<LaneKey> {
-        lanes.sort_by_cached_key(|lane| self.full.get(lane).copied());
+    /// Takes these lanes out of `credit_blocked`, and gives them in the order of their refusal.
+    fn take_blocked(&mut self, mut lanes: Vec<LaneKey>) -> Vec<LaneKey> {
+        lanes.sort_by_cached_key(|lane| self.credit_blocked.get(lane).copied());
         for lane in &lanes {
-            self.full.remove(lane);
+            self.credit_blocked.remove(lane);
         }
         lanes
     }
 
-    /// `octets`: what it takes of the credit. An item counts once.
-    pub(super) fn add_unsettled(&mut self, lane: LaneKey, item: ItemId, octets: u64) {
+    /// `size_bytes`: what it takes of the credit. An item counts once.
+    pub(super) fn add_unsettled(&mut self, lane: LaneKey, item: ItemId, size_bytes: u64) {
         let Entry::Vacant(entry) = self.unsettled.entry(item) else {
             return;
         };
         let load = self.loads.entry(lane.clone()).or_default();
         load.items = load.items.saturating_add(1);
-        load.octets = load.octets.saturating_add(octets);
-        self.octets = self.octets.saturating_add(octets);
-        entry.insert((lane, octets));
+        load.size_bytes = load.size_bytes.saturating_add(size_bytes);
+        self.size_bytes = self.size_bytes.saturating_add(size_bytes);
+        entry.insert((lane, size_bytes));
     }
 
     /// Gives the lane that has more room now.
     pub(super) fn remove_unsettled(&mut self, item: ItemId) -> Option<LaneKey> {
-        let (lane, octets) = self.unsettled.remove(&item)?;
-        self.octets = self.octets.saturating_sub(octets);
+        let (lane, size_bytes) = self.unsettled.remove(&item)?;
+        self.size_bytes = self.size_bytes.saturating_sub(size_bytes);
         let Entry::Occupied(mut entry) = self.loads.entry(lane) else {
             return None;
         };
@@ -262,12 +267,12 @@ impl Consumer {
             return Some(entry.remove_entry().0);
         }
         load.items -= 1;
-        load.octets = load.octets.saturating_sub(octets);
+        load.size_bytes = load.size_bytes.saturating_sub(size_bytes);
         Some(entry.key().clone())
     }
 
     pub(super) fn set_window(&mut self, destination: &Destination, items: u32) {
-        if self.may_say(destination) {
+        if self.can_track(destination) {
             self.change(destination, |flow| {
                 flow.window = (items != WINDOW_ITEMS).then_some(items)
             });
@@ -281,9 +286,9 @@ impl Consumer {
         until: Timestamp,
     ) -> Option<Timestamp> {
         let mut before = None;
-        if self.may_say(destination) {
+        if self.can_track(destination) {
             self.change(destination, |flow| {
-                (before, flow.answers, flow.why) = (flow.busy.replace(until), false, None);
+                (before, flow.is_reachable, flow.reason) = (flow.busy.replace(until), false, None);
             });
         }
         before
@@ -291,11 +296,11 @@ impl Consumer {
 
     pub(super) fn end_busy(&mut self, destination: &Destination) {
         self.change(destination, |flow| {
-            (flow.busy, flow.answers, flow.why) = (None, false, None);
+            (flow.busy, flow.is_reachable, flow.reason) = (None, false, None);
         });
     }
 
-    fn may_say(&self, destination: &Destination) -> bool {
+    fn can_track(&self, destination: &Destination) -> bool {
         self.flows.len() < FLOWS_MAX || self.flows.contains_key(destination)
     }
 

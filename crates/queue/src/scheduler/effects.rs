@@ -23,12 +23,12 @@ impl Scheduler {
                 };
                 match self.picked.get_mut(item) {
                     // Its grant is on the way; the answer to that one comes.
-                    Some(picked) => picked.back = Some((lane.clone(), head)),
+                    Some(picked) => picked.restore = Some((lane.clone(), head)),
                     None => self.insert(lane, head),
                 }
             }
             Effect::LeftWaiting { item, .. } => match self.picked.get_mut(item) {
-                Some(picked) => picked.back = None,
+                Some(picked) => picked.restore = None,
                 None => self.lanes.remove(*item),
             },
             Effect::Granted {
@@ -38,7 +38,7 @@ impl Scheduler {
                 ..
             } => self.granted(*item, *session, lane),
             Effect::GrantSkipped { item, session } => self.skipped(*item, *session),
-            Effect::Ungranted { item, session } => self.settled(*session, *item),
+            Effect::LeaseEnded { item, session } => self.settled(*session, *item),
             Effect::SessionOpened { session, kept, .. } => {
                 let consumer = self.consumers.entry(*session).or_default();
                 for kept in kept {
@@ -89,7 +89,7 @@ impl Scheduler {
             && let Some(lane) = consumer.remove_unsettled(item)
         {
             // Lanes that wait for the destination's octets go first, or the one that had them would keep them for ever.
-            for waiting in consumer.take_full_of(&lane.destination) {
+            for waiting in consumer.take_blocked_of(&lane.destination) {
                 offer_lane(&self.lanes, consumer, &waiting);
             }
             offer_lane(&self.lanes, consumer, &lane);

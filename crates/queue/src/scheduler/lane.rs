@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use mail::Destination;
 
-use super::span::{Group, Position, Span};
+use super::span::{LaneGroup, Position, Span};
 use super::tenants::TenantId;
 use crate::{DueKey, ItemId, LaneKey, Timestamp};
 
 /// Each so many picks of a lane take the oldest of the least urgent: urgency is no licence to starve the rest.
-pub const AGE_EVERY: u32 = 8;
+pub const AGING_INTERVAL: u32 = 8;
 
 /// A slot of `Lanes`; used again when its lane is gone.
 pub(super) type LaneId = u32;
@@ -24,7 +24,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    pub(super) fn of(key: &DueKey) -> Head {
+    pub(super) fn from_key(key: &DueKey) -> Head {
         Head {
             rank: key.rank,
             due: key.due,
@@ -42,7 +42,7 @@ impl Head {
     }
 
     pub(super) fn key(&self, lane: &LaneKey) -> DueKey {
-        Group::of(lane).key(self.position())
+        LaneGroup::from_lane(lane).key(self.position())
     }
 }
 
@@ -55,10 +55,10 @@ pub(super) struct Lane {
     /// Due later, the soonest first.
     pub(super) future: BTreeSet<(Timestamp, Head)>,
     /// Here may be rows of the lane that are not in memory.
-    pub(super) behind: Option<Span>,
+    pub(super) disk_span: Option<Span>,
     /// When it is to be looked at again for those.
-    pub(super) later: Option<Timestamp>,
-    takes: u32,
+    pub(super) recheck_at: Option<Timestamp>,
+    pick_count: u32,
 }
 
 impl Lane {
@@ -68,9 +68,9 @@ impl Lane {
             tenant,
             ready: BTreeSet::new(),
             future: BTreeSet::new(),
-            behind: None,
-            later: None,
-            takes: 0,
+            disk_span: None,
+            recheck_at: None,
+            pick_count: 0,
         }
     }
 
@@ -88,10 +88,10 @@ impl Lane {
     }
 
     /// The head whose turn it is.
-    pub(super) fn turn(&mut self) -> Option<Head> {
-        self.takes = self.takes.wrapping_add(1);
+    pub(super) fn next_head(&mut self) -> Option<Head> {
+        self.pick_count = self.pick_count.wrapping_add(1);
         let last = *self.ready.last()?;
-        if self.takes.is_multiple_of(AGE_EVERY) {
+        if self.pick_count.is_multiple_of(AGING_INTERVAL) {
             let least_urgent = Head {
                 due: Timestamp(0),
                 item: ItemId::FIRST,
@@ -113,7 +113,7 @@ impl Lane {
 }
 
 /// Before all other lanes of the destination.
-pub(super) fn first_of(destination: &Destination) -> LaneKey {
+pub(super) fn first_lane_key(destination: &Destination) -> LaneKey {
     LaneKey {
         destination: destination.clone(),
         class: Arc::default(),

@@ -8,20 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use mail::Destination;
 
 use super::Limits;
-use super::lane::{Head, Lane, LaneId, first_of};
-use super::span::{Group, Position, Span};
+use super::lane::{Head, Lane, LaneId, first_lane_key};
+use super::span::{LaneGroup, Position, Span};
 use super::tenants::Tenants;
 use crate::{ItemId, LaneKey, Timestamp};
 
 /// The reserve is this part (an eighth) of a shard's limit of heads: a dozen tenants can fill their shares of it.
-const RESERVE_PART: usize = 8;
+const RESERVE_DIVISOR: usize = 8;
 
 /// One tenant's share of the reserve is this part (a hundredth) of that limit: as much as a full lane.
-const RESERVE_PART_OF_TENANT: usize = 100;
+const TENANT_RESERVE_DIVISOR: usize = 100;
 
 /// The sweep fills a lane up to this part (a tenth) of a lane's limit of heads: they must last until the next pass, and one
 /// lane that cannot go on must not take its tenant's whole share of the reserve.
-const SWEPT_PART_OF_LANE: usize = 10;
+const SWEEP_LANE_DIVISOR: usize = 10;
 
 /// What became of a row.
 pub(super) enum Inserted {
@@ -35,7 +35,7 @@ pub(super) enum Inserted {
 
 /// A head, and where it is.
 #[derive(Debug)]
-struct Held {
+struct CachedHead {
     head: Head,
     lane: LaneId,
     in_reserve: bool,
@@ -48,19 +48,19 @@ pub(super) struct Lanes {
     free: Vec<LaneId>,
     by_key: BTreeMap<LaneKey, LaneId>,
     tenants: Tenants,
-    heads: BTreeMap<ItemId, Held>,
+    heads: BTreeMap<ItemId, CachedHead>,
     /// How many lanes of a destination have something ready.
     ready: BTreeMap<Destination, u32>,
     /// When the first of a lane's future comes due.
     wakes: BTreeSet<(Timestamp, LaneId)>,
     /// Where the span of each lane that has one begins.
-    pub(super) behind: BTreeSet<(Group, Position, LaneId)>,
+    pub(super) disk_spans: BTreeSet<(LaneGroup, Position, LaneId)>,
     /// Lanes with room and something on disk.
-    pub(super) hungry: BTreeSet<LaneId>,
+    pub(super) refill_queue: BTreeSet<LaneId>,
     /// They take turns: the next is this one or a later one.
-    pub(super) next_hungry: LaneId,
+    pub(super) next_refill: LaneId,
     /// When lanes are to be looked at again, for what they have on disk and is not due yet.
-    pub(super) later: BTreeSet<(Timestamp, LaneId)>,
+    pub(super) rechecks: BTreeSet<(Timestamp, LaneId)>,
     pub(super) now: Timestamp,
 }
 
@@ -86,8 +86,11 @@ impl Lanes {
         Some((id, self.get(id)?))
     }
 
-    pub(super) fn of(&self, destination: &Destination) -> impl Iterator<Item = (LaneId, &Lane)> {
-        let from = self.by_key.range(first_of(destination)..);
+    pub(super) fn of_destination(
+        &self,
+        destination: &Destination,
+    ) -> impl Iterator<Item = (LaneId, &Lane)> {
+        let from = self.by_key.range(first_lane_key(destination)..);
         from.take_while(move |(key, _)| key.destination == *destination)
             .filter_map(|(_, id)| Some((*id, self.get(*id)?)))
     }
@@ -110,11 +113,11 @@ impl Lanes {
     /// Nothing of it is ready here, and it knows of nothing on disk.
     pub(super) fn is_idle(&self, key: &LaneKey) -> bool {
         self.find(key)
-            .is_none_or(|(_, lane)| !lane.is_ready() && lane.behind.is_none())
+            .is_none_or(|(_, lane)| !lane.is_ready() && lane.disk_span.is_none())
     }
 
     pub(super) fn next_due(&self) -> Option<Timestamp> {
-        let first = [self.wakes.first(), self.later.first()];
+        let first = [self.wakes.first(), self.rechecks.first()];
         first.into_iter().flatten().map(|(due, _)| *due).min()
     }
 
@@ -181,10 +184,10 @@ impl Lanes {
         // The last of the lane goes back to disk, if this one goes before it.
         let last = self.get(id).and_then(|l| l.displaced_by(head, self.now));
         let Some(last) = last.and_then(|last| self.detach(last.item)) else {
-            self.leave_behind(id, Span::at(head.position()));
+            self.add_disk_span(id, Span::at(head.position()));
             return Inserted::Kept;
         };
-        self.widen(id, Span::at(last.head.position()));
+        self.extend_span(id, Span::at(last.head.position()));
         self.attach(id, head, last.in_reserve)
     }
 
@@ -195,7 +198,7 @@ impl Lanes {
 
     /// The same for a row that the sweep found.
     pub(super) fn insert_swept(&mut self, key: &LaneKey, head: Head) -> Inserted {
-        let cap = self.cap().max(self.limits.per_lane / SWEPT_PART_OF_LANE);
+        let cap = self.cap().max(self.limits.per_lane / SWEEP_LANE_DIVISOR);
         self.insert_in_reserve_below(cap, key, head)
     }
 
@@ -215,20 +218,20 @@ impl Lanes {
     fn reserve_takes(&self, key: &LaneKey, head: Head) -> bool {
         let max = self.limits.per_shard;
         head.due <= self.now
-            && self.tenants.reserved() < max / RESERVE_PART
-            && self.by_key.len() < max + max / RESERVE_PART
-            && self.tenants.reserved_by(&key.tenant) < max.div_ceil(RESERVE_PART_OF_TENANT)
+            && self.tenants.reserved() < max / RESERVE_DIVISOR
+            && self.by_key.len() < max + max / RESERVE_DIVISOR
+            && self.tenants.reserved_by(&key.tenant) < max.div_ceil(TENANT_RESERVE_DIVISOR)
     }
 
     pub(super) fn take(&mut self, id: LaneId) -> Option<Head> {
-        let head = self.get_mut(id)?.turn()?;
+        let head = self.get_mut(id)?.next_head()?;
         self.remove(head.item);
         Some(head)
     }
 
     pub(super) fn remove(&mut self, item: ItemId) {
         if let Some(held) = self.detach(item) {
-            self.tidy(held.lane);
+            self.update_refill_state(held.lane);
         }
     }
 
@@ -236,7 +239,7 @@ impl Lanes {
         let Some(lane) = self.slots[id as usize].as_mut() else {
             return Inserted::NoRoom;
         };
-        let held = Held {
+        let held = CachedHead {
             head,
             lane: id,
             in_reserve,
@@ -248,7 +251,7 @@ impl Lanes {
         if head.due > self.now {
             let before = lane.next_due();
             lane.future.insert((head.due, head));
-            self.rewake(id, before);
+            self.update_wake(id, before);
             return Inserted::Kept;
         }
         lane.ready.insert(head);
@@ -259,7 +262,7 @@ impl Lanes {
         Inserted::Ready(id)
     }
 
-    fn detach(&mut self, item: ItemId) -> Option<Held> {
+    fn detach(&mut self, item: ItemId) -> Option<CachedHead> {
         let held = self.heads.remove(&item)?;
         let lane = self.slots[held.lane as usize].as_mut()?;
         if held.in_reserve {
@@ -268,7 +271,7 @@ impl Lanes {
         if !lane.ready.remove(&held.head) {
             let before = lane.next_due();
             lane.future.remove(&(held.head.due, held.head));
-            self.rewake(held.lane, before);
+            self.update_wake(held.lane, before);
         } else if !lane.is_ready()
             && let Some(lanes) = self.ready.get_mut(&lane.key.destination)
         {
@@ -281,13 +284,13 @@ impl Lanes {
     }
 
     /// What is due becomes ready; the lanes that have something ready now and had not before.
-    pub(super) fn ripen(&mut self, now: Timestamp) -> Vec<LaneId> {
+    pub(super) fn promote_due(&mut self, now: Timestamp) -> Vec<LaneId> {
         self.now = now;
-        while let Some((due, id)) = self.later.first().copied()
+        while let Some((due, id)) = self.rechecks.first().copied()
             && due <= now
         {
-            self.later.pop_first();
-            self.tidy(id);
+            self.rechecks.pop_first();
+            self.update_refill_state(id);
         }
         let mut ripe = Vec::new();
         while let Some((due, id)) = self.wakes.first().copied()
@@ -306,13 +309,13 @@ impl Lanes {
                 *self.ready.entry(lane.key.destination.clone()).or_default() += 1;
                 ripe.push(id);
             }
-            self.rewake(id, None);
+            self.update_wake(id, None);
         }
         ripe
     }
 
     /// `before`: what `wakes` has for the lane.
-    fn rewake(&mut self, id: LaneId, before: Option<Timestamp>) {
+    fn update_wake(&mut self, id: LaneId, before: Option<Timestamp>) {
         let first = self.get(id).and_then(Lane::next_due);
         if let Some(before) = before.filter(|before| Some(*before) != first) {
             self.wakes.remove(&(before, id));
@@ -339,7 +342,7 @@ impl Lanes {
             return;
         };
         self.free.push(id);
-        self.hungry.remove(&id);
+        self.refill_queue.remove(&id);
         self.by_key.remove(&lane.key);
         self.tenants.remove_lane(&lane.key.tenant);
     }

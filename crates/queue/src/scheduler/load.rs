@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use mail::{Destination, Ulid};
 
 use super::lane::{Head, LaneId};
-use super::span::{Group, PAGE_ROWS, Position, Reader, Span, Step};
+use super::span::{LaneGroup, PAGE_ROWS, Position, Span, SpanReader, Step};
 use super::{Limits, READ_AHEAD_MS, Scheduler};
-use crate::apply::after;
+use crate::apply::next_ulid;
 use crate::{DueKey, ItemId, LaneKey, LeaseSessionId, Rows, Timestamp};
 
 /// Rows that one call of [`Scheduler::load`] reads, about: a few milliseconds.
@@ -66,8 +66,8 @@ impl Scheduler {
     /// [`Scheduler::wants_load`]. `rows` must be as new as the last observed effect, or newer.
     pub fn load(&mut self, rows: &mut impl Rows, now: Timestamp) -> bool {
         self.advance(now);
-        if self.full.is_some() && self.may_scan() {
-            self.full = None;
+        if self.stalled_on.is_some() && self.may_scan() {
+            self.stalled_on = None;
         }
         let mut budget = LOAD_ROWS_MAX;
         if self.is_survey_due() {
@@ -80,9 +80,9 @@ impl Scheduler {
         let for_scan = if self.may_scan() { budget / 2 } else { 0 };
         budget -= for_scan;
         while budget > 0
-            && let Some(lane) = self.lanes.take_hungry()
+            && let Some(lane) = self.lanes.take_refill_lane()
         {
-            self.read_on(rows, lane, &mut budget);
+            self.refill_lane(rows, lane, &mut budget);
         }
         budget += for_scan;
         while budget > 0 && self.may_scan() {
@@ -93,11 +93,11 @@ impl Scheduler {
 
     /// Whether [`Scheduler::load`] has something to do.
     pub fn wants_load(&self) -> bool {
-        self.lanes.any_hungry() || self.may_scan() || self.is_survey_due() || self.is_sweep_due()
+        self.lanes.needs_refill() || self.may_scan() || self.is_survey_due() || self.is_sweep_due()
     }
 
     fn may_scan(&self) -> bool {
-        let room = match self.full {
+        let room = match self.stalled_on {
             None => true,
             Some(due) => {
                 self.lanes.has_room_again()
@@ -129,7 +129,7 @@ impl Scheduler {
                 return;
             }
             self.cursor = Some(next_key(key.clone()));
-            if self.knows(&key.item) {
+            if self.is_tracked(&key.item) {
                 continue;
             }
             let lane = lane_of(rows, &key, budget);
@@ -137,12 +137,12 @@ impl Scheduler {
                 (other.minute, &other.class, &other.destination)
                     == (key.minute, &key.class, &key.destination)
             };
-            if page.peek().map_or(whole, beside) && self.pass_over(&lane, &key) {
+            if page.peek().map_or(whole, beside) && self.skip_group_minute(&lane, &key) {
                 while page.next_if(beside).is_some() {}
                 continue;
             }
-            self.take_in(&lane, Head::of(&key));
-            if self.full.is_some() {
+            self.cache_row(&lane, Head::from_key(&key));
+            if self.stalled_on.is_some() {
                 return;
             }
         }
@@ -153,44 +153,49 @@ impl Scheduler {
 
     /// Where the row's lane has no room for it, the cursor passes the rest of its group's minute in one seek, however much
     /// that is, and leaves it to the lane and to the survey.
-    fn pass_over(&mut self, lane: &LaneKey, key: &DueKey) -> bool {
+    fn skip_group_minute(&mut self, lane: &LaneKey, key: &DueKey) -> bool {
         let Some((id, _)) = self.lanes.find(lane) else {
             return false;
         };
         if !self.lanes.is_full(id) && !self.lanes.no_room(key.due) {
             return false;
         }
-        let (group, from) = (Group::of(lane), Position::of(key));
+        let (group, from) = (LaneGroup::from_lane(lane), Position::from_key(key));
         if !self.survey.has_room(&group, self.lanes.limits.per_shard) {
             return false;
         }
         let through = Position::last(key.minute);
         self.cursor = Some(group.key(through));
-        self.lanes.leave_behind(id, Span { from, through });
+        self.lanes.add_disk_span(id, Span { from, through });
         let from = from.next();
         self.survey.add(group, Span { from, through });
         true
     }
 
     /// Whether the item is a head or picked: then its row says nothing new.
-    pub(super) fn knows(&self, item: &ItemId) -> bool {
+    pub(super) fn is_tracked(&self, item: &ItemId) -> bool {
         self.lanes.holds(item) || self.picked.contains_key(item)
     }
 
     /// Reads a lane's span until the lane is full. Other lanes of its group whose spans begin on the way ride along, each until
     /// it is full itself: tenants whose rows are mixed, and who make progress together, share one pass.
-    fn read_on(&mut self, rows: &mut impl Rows, id: LaneId, budget: &mut usize) {
-        let Some((lane, span)) = self.lanes.get(id).and_then(|l| Some((&l.key, l.behind?))) else {
+    fn refill_lane(&mut self, rows: &mut impl Rows, id: LaneId, budget: &mut usize) {
+        let Some((lane, span)) = self
+            .lanes
+            .get(id)
+            .and_then(|l| Some((&l.key, l.disk_span?)))
+        else {
             return;
         };
-        let group = Group::of(lane);
+        let group = LaneGroup::from_lane(lane);
         // By the invariant, the rows that are not known can then be no other lane's, and need no lookup.
-        let alone = !self.survey.may_find(lane) && self.lanes.is_alone_behind(&group);
+        let alone = !self.survey.may_find(lane) && self.lanes.has_at_most_one_span(&group);
         let only = alone.then(|| lane.clone());
         // With the ends of their spans, which they do not have meanwhile.
-        let mut riders = BTreeMap::new();
-        self.lanes.board(&group, span.from..=span.from, &mut riders);
-        let mut reader = Reader::new(group.clone(), span);
+        let mut span_ends = BTreeMap::new();
+        self.lanes
+            .take_spans(&group, span.from..=span.from, &mut span_ends);
+        let mut reader = SpanReader::new(group.clone(), span);
         let rest = loop {
             let before = reader.position();
             let key = match reader.step(rows, self.cursor.as_ref(), budget) {
@@ -198,33 +203,34 @@ impl Scheduler {
                 Step::Stop(rest) => break Some(rest),
                 Step::End => break None,
             };
-            let from = Position::of(&key);
-            self.lanes.board(&group, before..=from, &mut riders);
-            if self.knows(&key.item) {
+            let from = Position::from_key(&key);
+            self.lanes.take_spans(&group, before..=from, &mut span_ends);
+            if self.is_tracked(&key.item) {
                 continue;
             }
             let lane = only.clone().unwrap_or_else(|| lane_of(rows, &key, budget));
             let found = self.lanes.find(&lane);
-            let Some((&rider, &end)) = found.and_then(|(id, _)| riders.get_key_value(&id)) else {
+            let Some((&refilled, &end)) = found.and_then(|(id, _)| span_ends.get_key_value(&id))
+            else {
                 continue;
             };
-            let ripe = key.due <= self.now && !self.lanes.is_ready(rider);
-            if !self.lanes.no_room(key.due) && (ripe || !self.lanes.is_full(rider)) {
-                self.take_in(&lane, Head::of(&key));
+            let ripe = key.due <= self.now && !self.lanes.is_ready(refilled);
+            if !self.lanes.no_room(key.due) && (ripe || !self.lanes.is_full(refilled)) {
+                self.cache_row(&lane, Head::from_key(&key));
                 continue;
             }
-            riders.remove(&rider);
+            span_ends.remove(&refilled);
             let through = end.max(from);
-            self.lanes.leave_behind(rider, Span { from, through });
-            if rider == id {
+            self.lanes.add_disk_span(refilled, Span { from, through });
+            if refilled == id {
                 break Some(from.next());
             }
         };
-        *budget = budget.saturating_sub(riders.len());
-        for (rider, through) in riders {
+        *budget = budget.saturating_sub(span_ends.len());
+        for (refilled, through) in span_ends {
             match rest.filter(|from| *from <= through) {
-                Some(from) => self.lanes.leave_behind(rider, Span { from, through }),
-                None => self.lanes.tidy(rider),
+                Some(from) => self.lanes.add_disk_span(refilled, Span { from, through }),
+                None => self.lanes.update_refill_state(refilled),
             }
         }
     }
@@ -255,7 +261,7 @@ impl ItemId {
         match self.number.checked_add(1) {
             Some(number) => ItemId { number, ..self },
             None => ItemId {
-                message: after(self.message),
+                message: next_ulid(self.message),
                 number: 0,
             },
         }

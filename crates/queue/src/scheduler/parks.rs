@@ -8,7 +8,7 @@ use std::sync::Arc;
 use mail::Destination;
 
 use super::consumer::Park;
-use super::lane::first_of;
+use super::lane::first_lane_key;
 use super::{Scheduler, offer_lane};
 use crate::{LaneKey, LeaseSessionId, Timestamp};
 
@@ -24,19 +24,21 @@ impl Scheduler {
         until: Timestamp,
         why: Arc<str>,
     ) {
-        self.wake(session, lane);
+        self.unpark(session, lane);
         if let Some(consumer) = self.consumers.get_mut(&session)
             && consumer.is_connected()
             && consumer.parks.len() < PARKS_MAX
             && until > self.now
         {
-            consumer.parks.insert(lane.clone(), Park { until, why });
+            consumer
+                .parks
+                .insert(lane.clone(), Park { until, reason: why });
             self.parks.insert((until, session, lane.clone()));
         }
     }
 
     /// A lane is not parked for a consumer any more.
-    pub fn wake(&mut self, session: LeaseSessionId, lane: &LaneKey) {
+    pub fn unpark(&mut self, session: LeaseSessionId, lane: &LaneKey) {
         if let Some(consumer) = self.consumers.get_mut(&session)
             && let Some((lane, park)) = consumer.parks.remove_entry(lane)
         {
@@ -59,11 +61,11 @@ impl Scheduler {
     /// Where a lane is parked or its destination is Busy for all consumers that are there: until when for the first of them,
     /// and why.
     pub fn lane_pause(&self, lane: &LaneKey) -> Option<(Timestamp, Arc<str>)> {
-        let there = self.consumers.values().filter(|c| c.is_connected());
-        let pauses = there.map(|consumer| {
-            let park = consumer.parks.get(lane).map(|park| match &*park.why {
+        let connected = self.consumers.values().filter(|c| c.is_connected());
+        let pauses = connected.map(|consumer| {
+            let park = consumer.parks.get(lane).map(|park| match &*park.reason {
                 "" => (park.until, "delivery nodes hold enough of this mail".into()),
-                _ => (park.until, park.why.clone()),
+                _ => (park.until, park.reason.clone()),
             });
             park.max(consumer.pause(&lane.destination))
         });
@@ -75,12 +77,12 @@ impl Scheduler {
     pub(super) fn end_parks_of(&mut self, destination: &Destination) {
         let mut parked = Vec::new();
         for (session, consumer) in &self.consumers {
-            let from = consumer.parks.range(first_of(destination)..);
+            let from = consumer.parks.range(first_lane_key(destination)..);
             let own = from.take_while(|(lane, _)| lane.destination == *destination);
             parked.extend(own.map(|(lane, _)| (*session, lane.clone())));
         }
         for (session, lane) in parked {
-            self.wake(session, &lane);
+            self.unpark(session, &lane);
         }
     }
 
@@ -90,7 +92,7 @@ impl Scheduler {
             && *until <= self.now
             && let Some((_, session, lane)) = self.parks.pop_first()
         {
-            self.wake(session, &lane);
+            self.unpark(session, &lane);
         }
     }
 }

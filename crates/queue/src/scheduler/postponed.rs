@@ -1,6 +1,6 @@
 //! Items that are kept back though their rows say that they are due, and what a person's `retry` ends.
 //!
-//! A row's due time is never after its message's expiry (`wait_or_mark`), so of overdue mail the leader alone knows when the next
+//! A row's due time is never after its message's expiry (`requeue_or_apply_mark`), so of overdue mail the leader alone knows when the next
 //! attempt is to be. Another leader does not, and tries it at once.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::{ItemId, LeaseSessionId, Timestamp};
 const POSTPONED_MAX: usize = 100_000;
 
 /// No consumer's: what is kept back goes to nobody.
-const NOBODY: LeaseSessionId = LeaseSessionId(u64::MAX);
+const NO_SESSION: LeaseSessionId = LeaseSessionId(u64::MAX);
 
 impl Scheduler {
     /// Keeps an item that is Leased now back until `until`, once it waits again. `false`: too many are kept back already.
@@ -26,8 +26,8 @@ impl Scheduler {
             return false;
         }
         let picked = Picked {
-            session: NOBODY,
-            back: None,
+            session: NO_SESSION,
+            restore: None,
             reserved: false,
             until: Some(until),
         };
@@ -37,7 +37,7 @@ impl Scheduler {
     }
 
     /// An item that was kept back may go as soon as it waits.
-    pub fn hurry(&mut self, item: ItemId) {
+    pub fn cancel_postponement(&mut self, item: ItemId) {
         let until = self.picked.get(&item).and_then(|picked| picked.until);
         if let Some(until) = until {
             self.postponed.remove(&(until, item));
@@ -71,33 +71,38 @@ impl Scheduler {
     }
 
     /// A destination is Busy for a consumer because its hosts say that they want no mail now.
-    pub fn answers(&mut self, session: LeaseSessionId, destination: &Destination) {
+    pub fn mark_reachable(&mut self, session: LeaseSessionId, destination: &Destination) {
         if let Some(consumer) = self.consumers.get_mut(&session) {
-            consumer.set_answers(destination);
+            consumer.set_reachable(destination);
         }
     }
 
     /// Why a destination is Busy for a consumer, for people.
-    pub fn explain(&mut self, session: LeaseSessionId, destination: &Destination, why: &str) {
+    pub fn set_busy_reason(
+        &mut self,
+        session: LeaseSessionId,
+        destination: &Destination,
+        why: &str,
+    ) {
         if let Some(consumer) = self.consumers.get_mut(&session) {
-            consumer.set_why(destination, why);
+            consumer.set_busy_reason(destination, why);
         }
     }
 
     /// Where a destination is Busy for all consumers that are there: until when for the first of them, and why.
-    pub fn pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
-        let there = self.consumers.values().filter(|c| c.is_connected());
-        let pauses: Option<Vec<_>> = there.map(|c| c.pause(destination)).collect();
+    pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
+        let connected = self.consumers.values().filter(|c| c.is_connected());
+        let pauses: Option<Vec<_>> = connected.map(|c| c.pause(destination)).collect();
         pauses?.into_iter().min_by_key(|(until, _)| *until)
     }
 
     /// Whether no consumer that is there reaches the destination: its hosts were called a moment ago, in vain.
     pub fn is_unreached_by_all(&self, destination: &Destination) -> bool {
-        let mut there = self
+        let mut connected = self
             .consumers
             .values()
             .filter(|c| c.is_connected())
             .peekable();
-        there.peek().is_some() && there.all(|consumer| consumer.is_unreached(destination))
+        connected.peek().is_some() && connected.all(|consumer| consumer.is_unreached(destination))
     }
 }

@@ -8,12 +8,12 @@ use super::tenants::TenantId;
 
 /// Circular lists that share no member. Each is known by its first member.
 #[derive(Debug, Default)]
-struct Circles {
+struct CircularLists {
     /// By member: the one before it, and the one after it.
     links: Vec<(u32, u32)>,
 }
 
-impl Circles {
+impl CircularLists {
     fn push_back(&mut self, first: &mut Option<u32>, member: u32) {
         *slot(&mut self.links, member) = (member, member);
         let after = *first.get_or_insert(member);
@@ -37,10 +37,10 @@ impl Circles {
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     /// The tenants that have a lane here.
-    tenants: Circles,
+    tenants: CircularLists,
     first_tenant: Option<TenantId>,
     /// One list for each of them.
-    lanes: Circles,
+    lanes: CircularLists,
     /// By tenant.
     first_lane: Vec<Option<LaneId>>,
     /// By lane: in whose list it is.

@@ -14,14 +14,14 @@ const FIRST_PAGE_ROWS: usize = 16;
 
 /// The lanes of all tenants for one destination and class: `due` does not tell their rows apart.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Group {
+pub(super) struct LaneGroup {
     destination: Destination,
     class: Arc<str>,
 }
 
-impl Group {
-    pub(super) fn of(lane: &LaneKey) -> Group {
-        Group {
+impl LaneGroup {
+    pub(super) fn from_lane(lane: &LaneKey) -> LaneGroup {
+        LaneGroup {
             destination: lane.destination.clone(),
             class: lane.class.clone(),
         }
@@ -49,7 +49,7 @@ pub(super) struct Position {
 }
 
 impl Position {
-    pub(super) fn of(key: &DueKey) -> Position {
+    pub(super) fn from_key(key: &DueKey) -> Position {
         Position {
             minute: key.minute,
             rank: key.rank,
@@ -116,7 +116,7 @@ impl Span {
     }
 }
 
-/// What a [`Reader`] comes to next.
+/// What a [`SpanReader`] comes to next.
 pub(super) enum Step {
     Row(DueKey),
     /// The span or the budget has ended; all rows before this position were given.
@@ -126,17 +126,17 @@ pub(super) enum Step {
 }
 
 /// Gives the rows of a span, minute by minute.
-pub(super) struct Reader {
-    group: Group,
+pub(super) struct SpanReader {
+    group: LaneGroup,
     /// What is still to be given.
     rest: Span,
     page: std::vec::IntoIter<(DueKey, Arc<()>)>,
     page_rows: usize,
 }
 
-impl Reader {
-    pub(super) fn new(group: Group, span: Span) -> Reader {
-        Reader {
+impl SpanReader {
+    pub(super) fn new(group: LaneGroup, span: Span) -> SpanReader {
+        SpanReader {
             group,
             rest: span,
             page: Default::default(),
@@ -181,7 +181,7 @@ impl Reader {
                 (self.page, self.page_rows) = (Default::default(), FIRST_PAGE_ROWS);
                 continue;
             }
-            self.rest.from = Position::of(&key);
+            self.rest.from = Position::from_key(&key);
             if self.rest.from <= self.rest.through {
                 self.rest.from = self.rest.from.next();
                 return Step::Row(key);

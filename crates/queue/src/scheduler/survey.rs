@@ -7,7 +7,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use super::Scheduler;
 use super::lane::Head;
 use super::load::lane_of;
-use super::span::{Group, Position, Reader, Span, Step};
+use super::span::{LaneGroup, Position, Span, SpanReader, Step};
 use crate::{LaneKey, Rows, Timestamp};
 
 /// Rows of one step of the survey: with their lookups, half of what one load may do.
@@ -20,9 +20,9 @@ pub const SURVEY_EVERY_MS: u64 = 20;
 /// What is still to be read.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    spans: BTreeMap<Group, Span>,
+    spans: BTreeMap<LaneGroup, Span>,
     /// Whose turn it was.
-    last: Option<Group>,
+    last: Option<LaneGroup>,
     /// No step is taken before.
     next: Timestamp,
 }
@@ -30,20 +30,20 @@ pub(super) struct Survey {
 impl Survey {
     /// Whether it may still find rows of the lane.
     pub(super) fn may_find(&self, lane: &LaneKey) -> bool {
-        !self.spans.is_empty() && self.spans.contains_key(&Group::of(lane))
+        !self.spans.is_empty() && self.spans.contains_key(&LaneGroup::from_lane(lane))
     }
 
     /// Whether it can take a span of the group and have no more than `groups`. If not, the scan reads those rows itself.
-    pub(super) fn has_room(&self, group: &Group, groups: usize) -> bool {
+    pub(super) fn has_room(&self, group: &LaneGroup, groups: usize) -> bool {
         self.spans.len() < groups || self.spans.contains_key(group)
     }
 
-    pub(super) fn add(&mut self, group: Group, span: Span) {
+    pub(super) fn add(&mut self, group: LaneGroup, span: Span) {
         let known = self.spans.entry(group).or_insert(span);
         *known = known.join(span);
     }
 
-    fn take_next(&mut self) -> Option<(Group, Span)> {
+    fn take_next(&mut self) -> Option<(LaneGroup, Span)> {
         let after = self.last.as_ref().map_or(Unbounded, Excluded);
         let later = self.spans.range((after, Unbounded)).next();
         let group = later.or(self.spans.first_key_value())?.0.clone();
@@ -71,17 +71,17 @@ impl Scheduler {
         while left > 0
             && let Some((group, span)) = self.survey.take_next()
         {
-            let mut reader = Reader::new(group.clone(), span);
+            let mut reader = SpanReader::new(group.clone(), span);
             let rest = loop {
                 let key = match reader.step(rows, self.cursor.as_ref(), &mut left) {
-                    Step::Row(key) if self.knows(&key.item) => continue,
+                    Step::Row(key) if self.is_tracked(&key.item) => continue,
                     Step::Row(key) => key,
                     Step::Stop(rest) => break Some(rest),
                     Step::End => break None,
                 };
                 let lane = lane_of(rows, &key, budget);
-                if !self.lanes.will_read(&lane, Position::of(&key)) {
-                    self.take_in(&lane, Head::of(&key));
+                if !self.lanes.will_read(&lane, Position::from_key(&key)) {
+                    self.cache_row(&lane, Head::from_key(&key));
                 }
             };
             if let Some(from) = rest.filter(|from| *from <= span.through) {

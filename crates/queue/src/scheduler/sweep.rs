@@ -10,7 +10,7 @@ use super::{SURVEY_EVERY_MS, SURVEY_ROWS, Scheduler};
 use crate::{DueKey, Rows, Timestamp};
 
 /// Cluster time between two passes, ms: little beside a retry interval, and a long pause does not keep the thread reading.
-const SWEEP_REST_MS: u64 = 5_000;
+const SWEEP_PASS_INTERVAL_MS: u64 = 5_000;
 
 /// How far it has come.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct Sweep {
 impl Scheduler {
     /// When the next step is to be taken; `None`: the scan has room.
     pub(super) fn next_sweep(&self) -> Option<Timestamp> {
-        let cursor = self.full.and(self.cursor.as_ref())?;
+        let cursor = self.stalled_on.and(self.cursor.as_ref())?;
         let first_due = Timestamp(cursor.minute.saturating_mul(60_000));
         Some(self.sweep.next.max(first_due))
     }
@@ -44,11 +44,11 @@ impl Scheduler {
         *budget = budget.saturating_sub(page.len() + 1);
         page.retain(|(key, _)| key.minute <= last_minute);
         for (key, _) in &page {
-            if key.due > self.now || self.knows(&key.item) {
+            if key.due > self.now || self.is_tracked(&key.item) {
                 continue;
             }
             let lane = lane_of(rows, key, budget);
-            if let Inserted::Ready(id) = self.lanes.insert_swept(&lane, Head::of(key)) {
+            if let Inserted::Ready(id) = self.lanes.insert_swept(&lane, Head::from_key(key)) {
                 self.offer(id);
             }
         }
@@ -56,7 +56,7 @@ impl Scheduler {
         self.sweep.pass = last.map(|(key, _)| (next_key(key.clone()), last_minute));
         self.sweep.next = self.now.plus(match last {
             Some(_) => SURVEY_EVERY_MS,
-            None => SWEEP_REST_MS,
+            None => SWEEP_PASS_INTERVAL_MS,
         });
     }
 }

@@ -3,11 +3,11 @@
 use events::Kind::*;
 use events::{Detail, Event, Kind, Reason};
 use queue::{
-    Admin, AdminAction, Command, ExpressGrant, ItemId, ItemTimer, LeaseSessionId, OpenSession,
-    RecipientResult, SettleItem, Timestamp, Token, Verdict, apply_with_events,
+    Admin, AdminAction, Command, ExpressGrant, ItemId, ItemTimer, LeaseSessionId, LeaseToken,
+    OpenSession, RecipientResult, SettleItem, Timestamp, Verdict, apply_with_events,
 };
 
-use crate::common::{START_MS, World, append, message, result, ulid};
+use crate::common::{START_MS, TestShard, append, message, result, ulid};
 
 const SESSION: LeaseSessionId = LeaseSessionId(2);
 const RETRY: Timestamp = Timestamp(START_MS + 1_000);
@@ -21,7 +21,7 @@ fn item() -> ItemId {
 }
 
 #[track_caller]
-fn expect(world: &mut World, command: Command, kinds: &[Kind]) -> Vec<Event> {
+fn expect(world: &mut TestShard, command: Command, kinds: &[Kind]) -> Vec<Event> {
     let (mut rows, mut events) = (world.rows.clone(), Vec::new());
     world.apply(command);
     let (index, facts) = world.log.last().unwrap();
@@ -34,8 +34,8 @@ fn expect(world: &mut World, command: Command, kinds: &[Kind]) -> Vec<Event> {
 }
 
 /// A shard with one item, leased to the node `d1`.
-fn leased(recipients: usize) -> World {
-    let mut world = World::new();
+fn leased(recipients: usize) -> TestShard {
+    let mut world = TestShard::new();
     world.apply(Command::SetVersion { version: 4 });
     world.apply(Command::OpenSession(OpenSession {
         node: "d1".into(),
@@ -64,7 +64,7 @@ fn leased(recipients: usize) -> World {
 fn settle(results: Vec<RecipientResult>) -> Command {
     Command::Settle(vec![SettleItem {
         item: item(),
-        token: Token(3),
+        token: LeaseToken(3),
         session: SESSION,
         release: false,
         results,
@@ -138,7 +138,7 @@ fn each_result_gives_its_event_once() {
 }
 
 #[test]
-fn a_mark_gives_its_event_when_the_lease_ends() {
+fn pending_action_emits_its_event_when_the_lease_ends() {
     let world = &mut leased(1);
     expect(world, admin(AdminAction::Hold), &[]);
     let lost = Command::ExpireSession {

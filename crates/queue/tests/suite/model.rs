@@ -4,13 +4,13 @@ mod history;
 mod machine;
 mod reports;
 
-use machine::{Fate, Model, Place};
+use machine::{Model, ModelState, RecipientOutcome};
 use mail::{Digest, Ulid};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use queue::*;
 
-use crate::common::{START_MS, World, append, message, report, result, ulid};
+use crate::common::{START_MS, TestShard, append, message, report, result, ulid};
 
 const MESSAGES: usize = 3;
 
@@ -107,7 +107,7 @@ fn id(n: usize) -> Ulid {
 }
 
 struct Run {
-    world: World,
+    world: TestShard,
     model: Model,
 }
 
@@ -224,7 +224,7 @@ impl Run {
                     .map(|n| (self.item(*n), self.later(600_000)))
                     .collect();
                 let batch = GrantBatch { session, items };
-                Command::Window(Window {
+                Command::LeaseBatch(LeaseBatch {
                     keepalives: vec![session],
                     extends: vec![batch.clone()],
                     grants: vec![batch],
@@ -252,7 +252,7 @@ impl Run {
                     |n: u8| [Verdict::Delivered, Verdict::Deferred, Verdict::Failed][n as usize];
                 Command::Settle(vec![SettleItem {
                     item,
-                    token: Token(token),
+                    token: LeaseToken(token),
                     session: LeaseSessionId(session),
                     release: *release,
                     results: verdicts
@@ -277,12 +277,12 @@ impl Run {
                 let message = id(*message);
                 let items = self.model.items.iter();
                 let own = items.filter(|(item, _)| item.message == message);
-                let told = own.filter(|(_, item)| *delayed || !item.untold.is_empty());
+                let told = own.filter(|(_, item)| *delayed || !item.unreported.is_empty());
                 let items = told.map(|(item, row)| ReportedItem {
                     number: item.number,
                     recipients: match delayed {
                         true => Vec::new(),
-                        false => row.untold.iter().copied().take(*most).collect(),
+                        false => row.unreported.iter().copied().take(*most).collect(),
                     },
                 });
                 Command::Report(MessageReport {
@@ -340,10 +340,10 @@ impl Run {
     fn compare(&mut self) {
         let rows = &mut self.world.rows;
         let place = |item: &Item| match item.state {
-            State::Waiting { due } => Place::Waiting(due.0),
-            State::Leased { session, token, .. } => Place::Leased(session.0, token.0),
-            State::Held { .. } => Place::Held,
-            State::Settled => Place::Settled,
+            ItemState::Waiting { due } => ModelState::Waiting(due.0),
+            ItemState::Leased { session, token, .. } => ModelState::Leased(session.0, token.0),
+            ItemState::Held { .. } => ModelState::Held,
+            ItemState::Settled => ModelState::Settled,
         };
         let found: Vec<_> = rows
             .items()
@@ -361,12 +361,12 @@ impl Run {
         for (id, item) in &self.model.items {
             let row = rows.items().get(id).expect("compared");
             assert_eq!(
-                (row.recipients_left as usize, row.untold as usize),
-                (item.open.len(), item.untold.len())
+                (row.recipients_left as usize, row.unreported as usize),
+                (item.open.len(), item.unreported.len())
             );
             // A settled item is never leased again, so its lost attempts count for nothing.
-            if item.place != Place::Settled {
-                assert_eq!(row.lost, item.lost);
+            if item.place != ModelState::Settled {
+                assert_eq!(row.lost_attempts, item.lost);
             }
         }
         assert_eq!(
@@ -375,8 +375,8 @@ impl Run {
         );
         for (id, recipients) in &self.model.created {
             let mut worst = match self.model.reports_dropped.contains(id) {
-                true => Fate::Dropped,
-                false => Fate::Delivered,
+                true => RecipientOutcome::Dropped,
+                false => RecipientOutcome::Delivered,
             };
             for recipient in recipients {
                 let queued = self
@@ -389,7 +389,7 @@ impl Run {
                     queued != fate.is_some(),
                     "{recipient:?} is queued, or met one fate"
                 );
-                worst = worst.max(fate.copied().unwrap_or(Fate::Delivered));
+                worst = worst.max(fate.copied().unwrap_or(RecipientOutcome::Delivered));
             }
             let must = self
                 .model
@@ -401,9 +401,9 @@ impl Run {
             let same = matches!(
                 (row.map(|row| row.ending), worst),
                 (None, _)
-                    | (Some(Ending::Delivered), Fate::Delivered)
-                    | (Some(Ending::Failed), Fate::Failed)
-                    | (Some(Ending::Dropped), Fate::Dropped)
+                    | (Some(MessageOutcome::Delivered), RecipientOutcome::Delivered)
+                    | (Some(MessageOutcome::Failed), RecipientOutcome::Failed)
+                    | (Some(MessageOutcome::Dropped), RecipientOutcome::Dropped)
             );
             let same = same || self.model.undone.contains(id);
             assert!(
@@ -419,7 +419,7 @@ proptest! {
 
     #[test]
     fn random_commands_do_what_the_model_does(ops in vec((op(), pause()), 1..60)) {
-        let mut run = Run { world: World::new(), model: Model::default() };
+        let mut run = Run { world: TestShard::new(), model: Model::default() };
         for (op, pause) in &ops {
             run.step(op, *pause);
         }
@@ -442,7 +442,7 @@ proptest! {
     /// Not even indexes and times that run back or over do harm.
     #[test]
     fn absurd_indexes_and_times_are_survived(ops in vec((op(), any::<u64>(), any::<u64>()), 1..40)) {
-        let mut run = Run { world: World::new(), model: Model::default() };
+        let mut run = Run { world: TestShard::new(), model: Model::default() };
         for (op, index, time) in &ops {
             let command = run.command(op);
             let index = if index % 3 == 0 { *index } else { index % 4 };
@@ -453,7 +453,7 @@ proptest! {
 
 #[test]
 fn many_retries_of_one_id_make_one_message() {
-    let mut world = World::new();
+    let mut world = TestShard::new();
     for n in 0..50 {
         world.now += 30_000;
         let append = append(message(id(1), &[("a.example", 1)]), Timestamp(u64::MAX));

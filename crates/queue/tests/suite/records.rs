@@ -92,7 +92,7 @@ fn expired_records_are_absent_at_once_and_removed_in_bounded_steps() {
 }
 
 #[test]
-fn a_full_list_stops_only_its_own_growth_until_entries_are_removed_or_expire() {
+fn list_quota_blocks_only_that_tenants_growth() {
     let over = |shard: &mut Shard, writes: Vec<RecordWrite>| {
         let batch = RecordBatch {
             writes,

@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 use leader::{Leader, SIZE, lane};
 use mail::Ulid;
 use queue::ItemId;
-use queue::scheduler::{Credit, HEADS_PER_LANE_MAX, Limits, OCTETS_SHARE, WINDOW_ITEMS};
+use queue::scheduler::{BYTE_SHARE_DIVISOR, Credit, HEADS_PER_LANE_MAX, Limits, WINDOW_ITEMS};
 
 use crate::common::{START_MS, destination, ulid};
 
 #[test]
-fn a_destination_with_much_mail_neither_fills_memory_nor_delays_the_others() {
+fn large_backlog_neither_fills_memory_nor_delays_others() {
     let mut leader = Leader::new(Limits::default());
     let session = leader.open("node", &[]);
     for _ in 0..5_000 {
@@ -52,7 +52,7 @@ fn a_destination_with_much_mail_neither_fills_memory_nor_delays_the_others() {
 
 /// A host that does not answer, and large mail for it in every shard: the node's octets must not all become its own.
 #[test]
-fn large_mail_for_a_silent_host_leaves_octets_of_credit_to_the_others() {
+fn unresponsive_host_leaves_byte_credit_for_others() {
     const TOTAL: u64 = SIZE * 20;
     let mut leader = Leader::new(Limits::default());
     let session = leader.open("node", &[]);
@@ -65,7 +65,10 @@ fn large_mail_for_a_silent_host_leaves_octets_of_credit_to_the_others() {
         bytes: TOTAL - held as u64 * SIZE,
     };
     let mut held = leader.pick_within(session, credit(0)).len();
-    assert!(held as u64 * SIZE <= TOTAL / OCTETS_SHARE, "{held} held");
+    assert!(
+        held as u64 * SIZE <= TOTAL / BYTE_SHARE_DIVISOR,
+        "{held} held"
+    );
     assert!(held > 1);
     assert_eq!(leader.pick_within(session, credit(held)), []);
     // The others go on; what they took of the credit comes back, and changes nothing for the silent one.
@@ -92,7 +95,7 @@ fn large_mail_for_a_silent_host_leaves_octets_of_credit_to_the_others() {
 
 /// Nothing waits for it, and yet the next message for it does not go out with its Append.
 #[test]
-fn large_mail_that_arrives_for_a_silent_host_waits_too() {
+fn express_grants_respect_the_byte_share() {
     let mut leader = Leader::new(Limits::default());
     let session = leader.open("node", &[]);
     leader.load();
@@ -101,7 +104,10 @@ fn large_mail_that_arrives_for_a_silent_host_waits_too() {
     let scheduler = &mut leader.scheduler;
     let mut left = SIZE * 20;
     for held in 0..5 {
-        assert!(scheduler.express(session, &to, now, credit(left)), "{held}");
+        assert!(
+            scheduler.can_grant_on_append(session, &to, now, credit(left)),
+            "{held}"
+        );
         let item = ItemId {
             message: ulid(START_MS, held + 1),
             number: 0,
@@ -109,14 +115,14 @@ fn large_mail_that_arrives_for_a_silent_host_waits_too() {
         scheduler.reserve(session, item, to.clone(), SIZE);
         left -= SIZE;
     }
-    assert!(!scheduler.express(session, &to, now, credit(left)));
+    assert!(!scheduler.can_grant_on_append(session, &to, now, credit(left)));
     for other in [
         lane("default", "other.example"),
         lane("shop", "silent.example"),
     ] {
-        assert!(scheduler.express(session, &other, now, credit(left)));
+        assert!(scheduler.can_grant_on_append(session, &other, now, credit(left)));
     }
-    assert!(scheduler.express(session, &to, now, credit(SIZE * 20)));
+    assert!(scheduler.can_grant_on_append(session, &to, now, credit(SIZE * 20)));
 }
 
 /// The leader gave an Append up, and its edge sent it again. Both are applied, and only the second had a grant.
@@ -135,7 +141,7 @@ fn an_item_goes_on_waiting_when_a_second_append_had_reserved_it() {
 }
 
 #[test]
-fn the_urgent_go_first_and_the_others_still_go() {
+fn high_priority_goes_first_without_starvation() {
     let mut leader = Leader::new(Limits::default());
     let session = leader.open("node", &[]);
     leader.load();
@@ -194,7 +200,7 @@ fn a_deferred_item_is_picked_when_it_is_due_and_not_before() {
 
 /// A row's due time is never after its message's expiry, so of overdue mail the leader alone knows when it may go again.
 #[test]
-fn what_is_kept_back_goes_at_its_time_or_when_a_person_asks() {
+fn postponed_item_is_released_on_time_or_on_retry() {
     let mut leader = Leader::new(Limits::default());
     let session = leader.open("node", &[]);
     let items = [1, 2].map(|_| leader.append("a.example", "default", 0));
@@ -211,7 +217,7 @@ fn what_is_kept_back_goes_at_its_time_or_when_a_person_asks() {
     leader.world.now += 1_000;
     leader.load();
     assert_eq!(leader.pick(session, 9), []);
-    leader.scheduler.hurry(items[1]);
+    leader.scheduler.cancel_postponement(items[1]);
     assert_eq!(leader.pick(session, 9), [items[1]]);
     assert!(leader.scheduler.next_wake() <= Some(until));
     leader.world.now = until.0;
@@ -219,7 +225,7 @@ fn what_is_kept_back_goes_at_its_time_or_when_a_person_asks() {
 }
 
 #[test]
-fn a_person_ends_busy_for_every_node() {
+fn admin_retry_clears_busy_on_all_nodes() {
     let mut leader = Leader::new(Limits::default());
     let nodes = ["one", "two"].map(|node| leader.open(node, &[]));
     leader.load();
@@ -227,20 +233,24 @@ fn a_person_ends_busy_for_every_node() {
     let (to, until) = (destination("a.example"), leader.now().plus(600_000));
     leader.scheduler.busy(nodes[0], &to, until);
     assert!(!leader.scheduler.is_unreached_by_all(&to));
-    assert_eq!(leader.scheduler.pause(&to), None, "the other node may");
+    assert_eq!(
+        leader.scheduler.destination_pause(&to),
+        None,
+        "the other node may"
+    );
     leader.scheduler.busy(nodes[1], &to, until.plus(1));
     assert!(leader.scheduler.is_unreached_by_all(&to));
-    leader.scheduler.explain(nodes[0], &to, "421 later");
+    leader.scheduler.set_busy_reason(nodes[0], &to, "421 later");
     assert_eq!(
-        leader.scheduler.pause(&to),
+        leader.scheduler.destination_pause(&to),
         Some((until, "421 later".into()))
     );
     // One of them hears "later".
-    leader.scheduler.answers(nodes[1], &to);
+    leader.scheduler.mark_reachable(nodes[1], &to);
     assert!(!leader.scheduler.is_unreached_by_all(&to));
     leader.scheduler.end_busy(&to);
     assert!(!leader.scheduler.is_unreached_by_all(&to));
-    assert_eq!(leader.scheduler.pause(&to), None);
+    assert_eq!(leader.scheduler.destination_pause(&to), None);
     assert_eq!(leader.pick(nodes[0], 1), items[..1]);
     assert_eq!(leader.pick(nodes[1], 1), items[1..]);
 }

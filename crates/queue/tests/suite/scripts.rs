@@ -18,10 +18,10 @@ use std::{env, fs};
 use mail::{Digest, Ulid};
 use queue::*;
 
-use crate::common::{World, append, message, report, result, ulid};
+use crate::common::{TestShard, append, message, report, result, ulid};
 
 #[test]
-fn scripts_say_what_happens() {
+fn scripts_match_actual_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/scripts/queue");
     let mut files: Vec<PathBuf> = fs::read_dir(&folder)
         .expect("the scripts' folder")
@@ -46,7 +46,7 @@ fn scripts_say_what_happens() {
 
 /// The script, with what happens now.
 fn run(script: &str) -> String {
-    let mut world = World::new();
+    let mut world = TestShard::new();
     let mut found = String::new();
     for line in script
         .lines()
@@ -127,7 +127,7 @@ fn items(words: &[&str], key: &str) -> Vec<ItemId> {
         .unwrap_or_default()
 }
 
-fn command(world: &World, words: &[&str]) -> Command {
+fn command(world: &TestShard, words: &[&str]) -> Command {
     let now = Timestamp(world.now);
     let retry = now.plus(duration(value(words, "retry").unwrap_or("10m")));
     let reports: Vec<Report> = value(words, "report")
@@ -165,14 +165,14 @@ fn command(world: &World, words: &[&str]) -> Command {
                 session: session(words[1]),
                 items,
             }];
-            Command::Window(match words[0] {
-                "grant" => Window {
+            Command::LeaseBatch(match words[0] {
+                "grant" => LeaseBatch {
                     grants: batches,
-                    ..Window::default()
+                    ..LeaseBatch::default()
                 },
-                _ => Window {
+                _ => LeaseBatch {
                     extends: batches,
-                    ..Window::default()
+                    ..LeaseBatch::default()
                 },
             })
         }
@@ -205,7 +205,7 @@ fn command(world: &World, words: &[&str]) -> Command {
     }
 }
 
-fn append_command(world: &World, words: &[&str]) -> Command {
+fn append_command(world: &TestShard, words: &[&str]) -> Command {
     let now = Timestamp(world.now);
     let items: Vec<(&str, usize)> = words[2..]
         .iter()
@@ -251,7 +251,7 @@ fn settle_command(words: &[&str], now: Timestamp, reports: Vec<Report>) -> Comma
     Command::Settle(vec![SettleItem {
         item: item(words[1]),
         session: session(words[2]),
-        token: Token(
+        token: LeaseToken(
             words[3]
                 .strip_prefix('@')
                 .expect("@3")
@@ -302,7 +302,7 @@ fn describe(effect: &Effect) -> Option<String> {
             format!("the request of {node} came too late: nothing is opened")
         }
         Effect::VersionSet { version } => format!("version {version} from here on"),
-        Effect::DigestWanted { rows, .. } => format!("up to {rows} rows are digested"),
+        Effect::DigestRequested { rows, .. } => format!("up to {rows} rows are digested"),
         Effect::BodyKept(extent) => format!("body of {} octets is kept", extent.length),
         Effect::BodyDropped(extent) => format!("body of {} octets is dropped", extent.length),
         Effect::Granted {
@@ -347,26 +347,26 @@ fn describe(effect: &Effect) -> Option<String> {
         | Effect::Waiting { .. }
         | Effect::Records { .. }
         | Effect::LeftWaiting { .. }
-        | Effect::Ungranted { .. } => {
+        | Effect::LeaseEnded { .. } => {
             return None;
         }
     })
 }
 
-fn table(world: &mut World, found: &mut String) {
+fn table(world: &mut TestShard, found: &mut String) {
     let rows = &mut world.rows;
     for (id, row) in rows.items().range(None, usize::MAX) {
         let state = match &row.state {
-            State::Waiting { due } => format!("Waiting until {}", time(*due)),
-            State::Leased { session, token, .. } => {
+            ItemState::Waiting { due } => format!("Waiting until {}", time(*due)),
+            ItemState::Leased { session, token, .. } => {
                 format!("Leased by s{} with {}", session.0, token.0)
             }
-            State::Held { reason } => format!("Held: {reason}"),
-            State::Settled => format!("Settled: {} to be told of", row.untold),
+            ItemState::Held { reason } => format!("Held: {reason}"),
+            ItemState::Settled => format!("Settled: {} to be told of", row.unreported),
         };
-        let mark = match &row.mark {
-            Some(Mark::Hold { .. }) => ", to be held",
-            Some(Mark::Drop) => ", to be dropped",
+        let mark = match &row.pending_action {
+            Some(PendingAction::Hold { .. }) => ", to be held",
+            Some(PendingAction::Drop) => ", to be dropped",
             None => "",
         };
         let (left, all) = (row.recipients_left, row.recipients);

@@ -1,12 +1,12 @@
 //! Read-only questions: filters, pages, and what is still known of a finished message.
 
-use queue::view::{Filter, LIST_SCAN_ROWS_MAX, Shown, StateName, list, show, summary};
+use queue::view::{Filter, LIST_SCAN_ROWS_MAX, MessageDetails, StateName, list, show, summary};
 use queue::*;
 
-use crate::common::{START_MS, World, append, destination, message, result, ulid};
+use crate::common::{START_MS, TestShard, append, destination, message, result, ulid};
 
-fn world(messages: u128) -> World {
-    let mut world = World::new();
+fn world(messages: u128) -> TestShard {
+    let mut world = TestShard::new();
     for n in 0..messages {
         let domain = if n % 2 == 0 {
             "even.example"
@@ -22,7 +22,7 @@ fn world(messages: u128) -> World {
     world
 }
 
-fn all(world: &mut World, filter: &Filter, limit: usize) -> Vec<ItemId> {
+fn all(world: &mut TestShard, filter: &Filter, limit: usize) -> Vec<ItemId> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
         let page = list(&mut world.rows, filter, after, limit);
@@ -46,7 +46,7 @@ fn a_list_in_pages_is_the_whole_list() {
 }
 
 #[test]
-fn filters_choose() {
+fn filters_select_matching_items() {
     let mut world = world(10);
     let to = |domain| Filter {
         destination: Some(destination(domain)),
@@ -90,7 +90,7 @@ fn filters_choose() {
 
 #[test]
 fn the_null_path_and_letters_of_any_case_are_found() {
-    let mut world = World::new();
+    let mut world = TestShard::new();
     let mut appended = |n, return_path: &str, recipients: &[&str]| {
         let mut facts = message(ulid(START_MS, n), &[("a.example", 1)]);
         facts.return_path = return_path.into();
@@ -127,8 +127,8 @@ fn the_null_path_and_letters_of_any_case_are_found() {
 }
 
 #[test]
-fn who_has_the_message_is_not_among_those_who_wait() {
-    let mut world = World::new();
+fn delivered_recipients_are_not_listed() {
+    let mut world = TestShard::new();
     let facts = message(ulid(START_MS, 1), &[("a.example", 3)]);
     world.apply(Command::Append(Box::new(append(
         facts,
@@ -171,8 +171,8 @@ fn who_has_the_message_is_not_among_those_who_wait() {
 }
 
 #[test]
-fn what_came_before_a_time_and_what_expires_by_one_is_found() {
-    let mut world = World::new();
+fn filters_by_arrival_and_expiry_time() {
+    let mut world = TestShard::new();
     let (arrived, expires) = (START_MS, START_MS + 9);
     let mut facts = message(ulid(START_MS, 1), &[("a.example", 1)]);
     facts.arrived = Timestamp(arrived);
@@ -225,11 +225,11 @@ fn a_summary_counts_and_pages() {
 }
 
 #[test]
-fn a_message_is_shown_while_it_lives_and_while_it_is_remembered() {
+fn show_finds_queued_and_recently_finished_messages() {
     let mut world = world(2);
     let id = ulid(START_MS, 1);
     match show(&mut world.rows, id) {
-        Shown::Live {
+        MessageDetails::Live {
             items, recipients, ..
         } => assert_eq!((items.len(), recipients.len()), (2, 3)),
         other => panic!("{other:?}"),
@@ -252,8 +252,11 @@ fn a_message_is_shown_while_it_lives_and_while_it_is_remembered() {
     };
     world.apply(Command::Admin(drop));
     match show(&mut world.rows, id) {
-        Shown::Finished(row) => assert_eq!(row.ending, Ending::Dropped),
+        MessageDetails::Finished(row) => assert_eq!(row.ending, MessageOutcome::Dropped),
         other => panic!("{other:?}"),
     }
-    assert_eq!(show(&mut world.rows, ulid(START_MS, 99)), Shown::Unknown);
+    assert_eq!(
+        show(&mut world.rows, ulid(START_MS, 99)),
+        MessageDetails::Unknown
+    );
 }

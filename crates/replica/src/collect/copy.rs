@@ -5,20 +5,20 @@ use std::io;
 use mail::BodyDigest;
 use queue::control::group_of;
 use wal::Location;
-use wal::{Found, LogReader, ReadError, Relocated, Walk};
+use wal::{LogReader, ReadError, RelocatedEntry, SegmentCursor, SegmentItem};
 
-use super::{BodyIndex, Collector, Move, Moves, Step};
+use super::{BodyIndex, Collector, Move, MoveBatch, Step};
 use crate::state::StoreError;
 
 /// Records that one step looks at, at most: of a segment in which nothing lives all are passed over.
-const RECORDS_A_STEP: usize = 16_384;
+const MAX_RECORDS_PER_STEP: usize = 16_384;
 
 /// A source that is being copied.
 #[derive(Debug)]
 pub(super) struct Job {
     pub source: u64,
     pub generation: u32,
-    pub walk: Walk,
+    pub walk: SegmentCursor,
 }
 
 /// Why a step did not do its work.
@@ -41,12 +41,12 @@ impl Collector {
         let mut ended = false;
         let mut bodies = Vec::new();
         let (index, reader, most) = (&self.index, &self.reader, self.config.step_bytes);
-        let walked = job.walk.go(|found| {
+        let walked = job.walk.visit(|found| {
             looked += 1;
             match found {
-                Found::End => ended = true,
-                Found::Gap | Found::Entry { intact: false, .. } => {}
-                Found::Entry {
+                SegmentItem::End => ended = true,
+                SegmentItem::Gap | SegmentItem::Entry { intact: false, .. } => {}
+                SegmentItem::Entry {
                     group: replica,
                     index: at,
                     location,
@@ -54,7 +54,7 @@ impl Collector {
                 } => match index.locate(replica, at) {
                     Ok(Some(named)) if named == location => {
                         // What cannot be read is looked at when the rest is moved.
-                        if let Ok(body) = read_whole(reader, location, replica, at) {
+                        if let Ok(body) = read_verified_body(reader, location, replica, at) {
                             bytes += body.data.len();
                             bodies.push((location, body));
                         }
@@ -63,7 +63,7 @@ impl Collector {
                     Err(error) => failed = Some(error),
                 },
             }
-            !ended && failed.is_none() && bytes < most && looked < RECORDS_A_STEP
+            !ended && failed.is_none() && bytes < most && looked < MAX_RECORDS_PER_STEP
         });
         if let Some(error) = failed {
             return Err(error.into());
@@ -87,8 +87,8 @@ impl Collector {
     pub(super) fn write(
         &mut self,
         generation: u32,
-        bodies: Vec<(Location, Relocated)>,
-    ) -> Result<Moves, CollectError> {
+        bodies: Vec<(Location, RelocatedEntry)>,
+    ) -> Result<MoveBatch, CollectError> {
         let (from, bodies): (Vec<_>, Vec<_>) = bodies.into_iter().unzip();
         let copies = self
             .writer
@@ -109,7 +109,7 @@ impl Collector {
             .iter()
             .map(|it| u64::from(it.to.data_len) + super::plan::COPY_OVERHEAD);
         self.copied_bytes += copied.sum::<u64>();
-        Ok(Moves {
+        Ok(MoveBatch {
             number: self.number,
             moves,
             pin: copies.pin,
@@ -122,15 +122,15 @@ impl Collector {
 ///
 /// # Errors
 /// As [`LogReader::read_entry`].
-pub fn read_whole(
+pub fn read_verified_body(
     reader: &LogReader,
     location: Location,
     replica: u32,
     index: u64,
-) -> Result<Relocated, ReadError> {
+) -> Result<RelocatedEntry, ReadError> {
     let (body, command) = reader.read_body(location, replica, index)?;
     match edge_digest(replica, &command) {
-        Some(digest) if !is_of(digest, &body) => Err(ReadError::Corrupt {
+        Some(digest) if !matches_digest(digest, &body) => Err(ReadError::Corrupt {
             segment: location.segment,
             offset: location.offset,
             what: "the body has not the digest that the edge took",
@@ -140,10 +140,10 @@ pub fn read_whole(
 }
 
 /// Most bodies have one part, and its digest is known already.
-fn is_of(wanted: BodyDigest, body: &Relocated) -> bool {
+fn matches_digest(wanted: BodyDigest, body: &RelocatedEntry) -> bool {
     match wanted.head {
         None => wanted.content == body.digest,
-        Some(_) => wanted.is_of(&body.data),
+        Some(_) => wanted.matches(&body.data),
     }
 }
 
@@ -165,7 +165,7 @@ pub fn edge_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> {
 }
 
 /// Is `index` of `replica` still said to lie at `location`?
-pub(super) fn still_there(
+pub(super) fn is_current_location(
     index: &dyn BodyIndex,
     replica: u32,
     at: u64,

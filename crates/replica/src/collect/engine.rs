@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use wal::{CollectedWriter, DiskUse, LogReader, LogWriter, SegmentInfo, Segments, Walk};
+use wal::{CollectedWriter, DiskUsage, LogReader, LogWriter, SegmentCursor, SegmentInfo, Segments};
 
 use super::copy::{CollectError, Job};
 use super::examine::Examination;
 use super::plan::copy_bytes;
-use super::{BodyIndex, Choice, CollectConfig, Damage, Moves, Planner};
-use crate::state::SegmentLive;
+use super::{BodyIndex, CollectConfig, CollectionChoice, CorruptBody, MoveBatch, Planner};
+use crate::state::SegmentLiveData;
 
 /// Collects. One thread owns it.
 pub struct Collector {
@@ -20,7 +20,7 @@ pub struct Collector {
     pub(super) writer: CollectedWriter,
     pub(super) index: Arc<dyn BodyIndex>,
     pub(super) planner: Planner,
-    pub(super) live: BTreeMap<u64, SegmentLive>,
+    pub(super) live: BTreeMap<u64, SegmentLiveData>,
     job: Option<Job>,
     examination: Option<Examination>,
     /// Sources that gave all that could be read, with the number of their last moves.
@@ -31,7 +31,7 @@ pub struct Collector {
     examined: BTreeSet<u64>,
     /// Something in them is not what was written. Whatever it was, a start reads all segments of the log and refuses what it
     /// cannot believe: so what lives in them goes elsewhere, however much that is, once the log itself needs them no longer.
-    rotten: BTreeSet<u64>,
+    corrupt_segments: BTreeSet<u64>,
     pub(super) number: u64,
     /// Octets copied since the start.
     pub copied_bytes: u64,
@@ -48,21 +48,21 @@ pub enum Step {
         bytes: u64,
     },
     /// Copies are durable: the rows are to be moved.
-    Moved(Moves),
+    Moved(MoveBatch),
     /// The same, but not for all that was to be copied: there was no room.
-    NoRoom(Moves),
+    NoRoom(MoveBatch),
     /// A segment was looked at by its rows.
     Examined {
         /// What could be read and was copied.
-        moves: Option<Moves>,
+        moves: Option<MoveBatch>,
         /// What could not.
-        damages: Vec<Damage>,
+        damages: Vec<CorruptBody>,
     },
 }
 
 /// How the disk of the log is used, octets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Space {
+pub struct SpaceUsage {
     /// In bodies that something refers to.
     pub live: u64,
     /// In segments, but not in such bodies.
@@ -78,13 +78,13 @@ impl Collector {
         log: &LogWriter,
         reader: LogReader,
         index: Arc<dyn BodyIndex>,
-        live: BTreeMap<u64, SegmentLive>,
+        live: BTreeMap<u64, SegmentLiveData>,
     ) -> Collector {
         let segments = log.segments();
         Collector {
             planner: Planner::new(config.clone(), segments.segment_bytes()),
             config,
-            writer: log.collected(),
+            writer: log.gc_writer(),
             segments,
             reader,
             index,
@@ -94,7 +94,7 @@ impl Collector {
             copied: BTreeMap::new(),
             suspects: BTreeMap::new(),
             examined: BTreeSet::new(),
-            rotten: BTreeSet::new(),
+            corrupt_segments: BTreeSet::new(),
             number: 0,
             copied_bytes: 0,
         }
@@ -106,7 +106,7 @@ impl Collector {
     /// [`CollectError`]: the replica node stops.
     pub fn step(&mut self, now_ms: u64) -> Result<Step, CollectError> {
         if let Some(job) = self.job.take() {
-            return self.go_on(job, now_ms);
+            return self.continue_job(job, now_ms);
         }
         if let Some(examination) = self.examination.take() {
             return self.examine(examination, now_ms);
@@ -122,7 +122,7 @@ impl Collector {
         }
         let disk = self.segments.disk();
         let segments = self.segments.list();
-        if self.leave_rotten(&segments) {
+        if self.evacuate_corrupt_segment(&segments) {
             return Ok(Step::Worked { bytes: 0 });
         }
         let Some(choice) = self.planner.next(now_ms, &segments, &self.live, &disk) else {
@@ -132,11 +132,11 @@ impl Collector {
         Ok(Step::Worked { bytes: 0 })
     }
 
-    fn begin(&mut self, choice: Choice, now_ms: u64) {
-        let Choice { source, generation } = choice;
-        match Walk::begin(&self.segments, source) {
+    fn begin(&mut self, choice: CollectionChoice, now_ms: u64) {
+        let CollectionChoice { source, generation } = choice;
+        match SegmentCursor::begin(&self.segments, source) {
             Ok(Some(walk)) => {
-                self.planner.begun(source);
+                self.planner.mark_started(source);
                 self.job = Some(Job {
                     source,
                     generation,
@@ -151,14 +151,14 @@ impl Collector {
         }
     }
 
-    fn go_on(&mut self, mut job: Job, now_ms: u64) -> Result<Step, CollectError> {
+    fn continue_job(&mut self, mut job: Job, now_ms: u64) -> Result<Step, CollectError> {
         match self.copy_some(&mut job)? {
             None => {
                 self.copied.insert(job.source, self.number);
                 Ok(Step::Worked { bytes: 0 })
             }
             Some(step @ Step::NoRoom(_)) => {
-                self.planner.ended(job.source);
+                self.planner.mark_finished(job.source);
                 self.planner.no_room(job.source, now_ms);
                 Ok(step)
             }
@@ -185,7 +185,7 @@ impl Collector {
     }
 
     /// The state is durable up to the moves of this number, and by it this is what lives.
-    pub fn durable(&mut self, number: u64, live: BTreeMap<u64, SegmentLive>, now_ms: u64) {
+    pub fn on_durable(&mut self, number: u64, live: BTreeMap<u64, SegmentLiveData>, now_ms: u64) {
         self.live = live;
         self.settle_copied(number, now_ms);
     }
@@ -196,7 +196,7 @@ impl Collector {
             .partition(|(_, last)| *last <= durable);
         self.copied = wait;
         for source in ended.into_keys() {
-            self.planner.ended(source);
+            self.planner.mark_finished(source);
             let left = self.live.get(&source).map_or(0, |live| live.count);
             if left == 0 {
                 self.examined.remove(&source);
@@ -207,7 +207,7 @@ impl Collector {
                 let of = infos.iter().find(|info| info.id == source);
                 let generation = of.map_or(1, |info| info.generation + 1);
                 let generation = generation.min(super::plan::GENERATION_MAX);
-                self.planner.begun(source);
+                self.planner.mark_started(source);
                 self.suspects.insert(source, Some(generation));
             }
         }
@@ -215,29 +215,30 @@ impl Collector {
 
     /// Something in this segment does not pass its checksum, or cannot be read: it is looked at whether a living body was
     /// hit, and the segment is given back as soon as may be.
-    pub fn suspect(&mut self, segment: u64) {
-        self.rotten.insert(segment);
+    pub fn flag_corrupt(&mut self, segment: u64) {
+        self.corrupt_segments.insert(segment);
         let segments = self.segments.list();
         let of = segments.iter().find(|it| it.id == segment);
-        if of.is_none_or(|it| !self.may_leave(it)) {
+        if of.is_none_or(|it| !self.can_evacuate(it)) {
             self.suspects.entry(segment).or_insert(None);
         }
     }
 
-    fn may_leave(&self, segment: &SegmentInfo) -> bool {
+    fn can_evacuate(&self, segment: &SegmentInfo) -> bool {
         segment.sealed && segment.truncated && !self.planner.is_busy(segment.id)
     }
 
     /// Makes a source of a segment in which something rots.
-    fn leave_rotten(&mut self, segments: &[SegmentInfo]) -> bool {
-        self.rotten
+    fn evacuate_corrupt_segment(&mut self, segments: &[SegmentInfo]) -> bool {
+        self.corrupt_segments
             .retain(|id| segments.iter().any(|segment| segment.id == *id));
-        let ready =
-            |segment: &&SegmentInfo| self.rotten.contains(&segment.id) && self.may_leave(segment);
+        let ready = |segment: &&SegmentInfo| {
+            self.corrupt_segments.contains(&segment.id) && self.can_evacuate(segment)
+        };
         let Some(segment) = segments.iter().find(ready) else {
             return false;
         };
-        self.rotten.remove(&segment.id);
+        self.corrupt_segments.remove(&segment.id);
         // Where nothing lives it is given back without us.
         if self
             .live
@@ -247,17 +248,17 @@ impl Collector {
             return false;
         }
         let generation = (segment.generation + 1).min(super::plan::GENERATION_MAX);
-        self.planner.begun(segment.id);
+        self.planner.mark_started(segment.id);
         self.suspects.insert(segment.id, Some(generation));
         true
     }
 
     /// For metrics and people.
-    pub fn look(&self, now_ms: u64) -> Look {
+    pub fn stats(&self, now_ms: u64) -> CollectorStats {
         let disk = self.segments.disk();
         let segments = self.segments.list();
         let mut ratio: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
-        let mut space = Space::default();
+        let mut space = SpaceUsage::default();
         let capacity = self.segments.segment_bytes();
         for segment in &segments {
             let live = self.live.get(&segment.id).copied();
@@ -270,7 +271,7 @@ impl Collector {
                 space.collecting += capacity;
             }
         }
-        Look {
+        CollectorStats {
             space,
             ratio: ratio
                 .into_iter()
@@ -291,11 +292,11 @@ impl Collector {
     }
 }
 
-/// What [`Collector::look`] saw.
+/// What [`Collector::stats`] saw.
 #[derive(Debug)]
-pub struct Look {
+pub struct CollectorStats {
     /// The log's use of its disk.
-    pub space: Space,
+    pub space: SpaceUsage,
     /// Share of each generation's segments that lives.
     pub ratio: BTreeMap<u32, f64>,
     /// Age of the oldest sealed segment that stays, by the reason, milliseconds.
@@ -303,5 +304,5 @@ pub struct Look {
     /// Segments in which a living body cannot be read.
     pub damaged_segments: usize,
     /// The disk as a whole.
-    pub disk: DiskUse,
+    pub disk: DiskUsage,
 }

@@ -5,12 +5,12 @@
 
 use wal::ReadError;
 
-use super::copy::{CollectError, read_whole, still_there};
-use super::read::MISSING;
-use super::{Collector, Damage, Step};
+use super::copy::{CollectError, is_current_location, read_verified_body};
+use super::read::SEGMENT_MISSING;
+use super::{Collector, CorruptBody, Step};
 
 /// Rows that one step looks at.
-const ROWS_A_STEP: usize = 4_096;
+const MAX_ROWS_PER_STEP: usize = 4_096;
 
 /// A segment that is looked at by its rows.
 #[derive(Debug)]
@@ -28,11 +28,11 @@ impl Collector {
         &mut self,
         it: &mut Examination,
     ) -> Result<Option<Step>, CollectError> {
-        let rows = self.index.rows(it.from, ROWS_A_STEP)?;
+        let rows = self.index.rows(it.from, MAX_ROWS_PER_STEP)?;
         let Some(&(replica, index, _)) = rows.last() else {
             return Ok(None);
         };
-        it.from = after(replica, index);
+        it.from = next_key(replica, index);
         let mut bytes = 0;
         let mut bodies = Vec::new();
         let mut damages = Vec::new();
@@ -40,27 +40,29 @@ impl Collector {
             if location.segment != it.segment {
                 continue;
             }
-            match read_whole(&self.reader, location, replica, index) {
+            match read_verified_body(&self.reader, location, replica, index) {
                 Ok(_) if it.generation.is_none() => {}
                 Ok(body) => {
                     bytes += body.data.len();
                     bodies.push((location, body));
                     if bytes >= self.config.step_bytes {
-                        it.from = after(replica, index);
+                        it.from = next_key(replica, index);
                         break;
                     }
                 }
                 // Recycled meanwhile, or moved: then the rows name another place by now.
-                Err(error) if still_there(self.index.as_ref(), replica, index, location)? => {
+                Err(error)
+                    if is_current_location(self.index.as_ref(), replica, index, location)? =>
+                {
                     let what = match error {
-                        ReadError::Recycled { .. } => MISSING.to_owned(),
+                        ReadError::Recycled { .. } => SEGMENT_MISSING.to_owned(),
                         error => error.to_string(),
                     };
-                    damages.push(Damage {
+                    damages.push(CorruptBody {
                         replica,
                         index,
                         location,
-                        what,
+                        reason: what,
                     });
                 }
                 Err(_) => {}
@@ -75,7 +77,7 @@ impl Collector {
     }
 }
 
-fn after(replica: u32, index: u64) -> (u32, u64) {
+fn next_key(replica: u32, index: u64) -> (u32, u64) {
     match index.checked_add(1) {
         Some(next) => (replica, next),
         None => (replica.saturating_add(1), 0),

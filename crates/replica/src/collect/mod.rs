@@ -19,11 +19,11 @@
 //! names are garbage in a segment that is given back at the next start, or collected with it.
 //!
 //! # When the disk is full
-//! One spare segment belongs to the collector alone (`log::spare`), and a job takes at most one and frees one. Copying
+//! One spare segment belongs to the collector alone (`log::spare_permits`), and a job takes at most one and frees one. Copying
 //! goes on while mail is refused, without the wait that otherwise lets young segments die by themselves.
 //!
 //! # Damage
-//! A body that cannot be read stays where it is, is reported once an hour ([`Damage`]), and keeps its segment; every
+//! A body that cannot be read stays where it is, is reported once an hour ([`CorruptBody`]), and keeps its segment; every
 //! other segment is collected as ever (BookKeeper#4596: one corrupt file stopped the collection for ever).
 
 mod copy;
@@ -40,14 +40,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use crate::state::BodyIndex;
-pub use copy::{CollectError, edge_digest, read_whole};
-pub use engine::{Collector, Look, Space, Step};
-pub use pace::Pace;
-pub use plan::{Choice, PRESSED_PERCENT, Planner, REASONS};
-pub use read::{BodyReader, Unread};
-pub use scrub::Scrub;
+pub use copy::{CollectError, edge_digest, read_verified_body};
+pub use engine::{Collector, CollectorStats, SpaceUsage, Step};
+pub use pace::ByteThrottle;
+pub use plan::{CollectionChoice, DISK_PRESSURE_PERCENT, Planner, RETENTION_REASONS};
+pub use read::{BodyReadError, BodyReader};
+pub use scrub::Scrubber;
 
-use crate::state::SegmentLive;
+use crate::state::SegmentLiveData;
 use wal::Location;
 
 /// A copy that is durable: the row that names `from` is to name `to`.
@@ -65,8 +65,8 @@ pub struct Move {
 
 /// Copies of one step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Moves {
-    /// Counts them; [`Collector::durable`] is told the last one of a flush.
+pub struct MoveBatch {
+    /// Counts them; [`Collector::on_durable`] is told the last one of a flush.
     pub number: u64,
     /// What to move.
     pub moves: Vec<Move>,
@@ -81,7 +81,7 @@ pub enum CollectEvent {
         /// Number of the last moves in it.
         moves: u64,
         /// What lives in each segment by it.
-        live: BTreeMap<u64, SegmentLive>,
+        live: BTreeMap<u64, SegmentLiveData>,
     },
     /// End.
     Stop,
@@ -89,7 +89,7 @@ pub enum CollectEvent {
 
 /// A living body that this replica cannot read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct CorruptBody {
     /// Of which replica, as the log calls it.
     pub replica: u32,
     /// Raft index of its entry.
@@ -97,11 +97,11 @@ pub struct Damage {
     /// Where it should lie.
     pub location: Location,
     /// What is wrong there.
-    pub what: String,
+    pub reason: String,
 }
 
 /// Who is told of damage, from any thread; must not block.
-pub type OnDamage = Arc<dyn Fn(&Damage) + Send + Sync>;
+pub type OnDamage = Arc<dyn Fn(&CorruptBody) + Send + Sync>;
 
 /// What the collector may do.
 #[derive(Clone, Debug)]

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 /// Says when the next step may begin.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct ByteThrottle {
     free_at_us: u64,
 }
 
-impl Pace {
-    /// `octets` were done at `now_us`, and `rate` octets a second are allowed.
-    pub fn did(&mut self, octets: u64, rate: u64, now_us: u64) {
-        let takes = octets.saturating_mul(1_000_000) / rate.max(1);
+impl ByteThrottle {
+    /// `bytes` were done at `now_us`, and `rate` octets a second are allowed.
+    pub fn record(&mut self, bytes: u64, rate: u64, now_us: u64) {
+        let takes = bytes.saturating_mul(1_000_000) / rate.max(1);
         self.free_at_us = self.free_at_us.max(now_us) + takes;
     }
 
@@ -26,7 +26,7 @@ impl Pace {
     }
 
     /// What was done counts no longer.
-    pub fn forgive(&mut self) {
+    pub fn reset(&mut self) {
         self.free_at_us = 0;
     }
 }
@@ -36,13 +36,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_holds_and_a_pause_earns_nothing() {
-        let mut pace = Pace::default();
+    fn enforces_rate_without_burst_after_idle() {
+        let mut pace = ByteThrottle::default();
         assert_eq!(pace.wait(5), Duration::ZERO);
-        pace.did(1_000, 1_000_000, 0);
-        pace.did(1_000, 1_000_000, 0);
+        pace.record(1_000, 1_000_000, 0);
+        pace.record(1_000, 1_000_000, 0);
         assert_eq!(pace.wait(0), Duration::from_micros(2_000));
-        pace.did(1_000, 1_000_000, 1_000_000);
+        pace.record(1_000, 1_000_000, 1_000_000);
         assert_eq!(pace.wait(1_000_000), Duration::from_micros(1_000));
     }
 }

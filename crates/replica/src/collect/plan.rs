@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wal::{DiskUse, SegmentInfo};
+use wal::{DiskUsage, SegmentInfo};
 
 use super::CollectConfig;
-use crate::state::SegmentLive;
+use crate::state::SegmentLiveData;
 
 /// What is copied comes to the next generation, at most this one: each has an open segment of its own, and three sort
 /// mail into minutes, hours and days.
@@ -15,28 +15,28 @@ pub const GENERATION_MAX: u32 = 3;
 pub const COPY_OVERHEAD: u64 = 64;
 
 /// Above this, percent, the disk is pressed.
-pub const PRESSED_PERCENT: u8 = 80;
+pub const DISK_PRESSURE_PERCENT: u8 = 80;
 
 /// Above this, percent, the threshold is [`THRESHOLDS`]' second.
-const HALF_PERCENT: u8 = 60;
+const MODERATE_USAGE_PERCENT: u8 = 60;
 
-/// Percent of a segment that may live: below [`HALF_PERCENT`], above, above [`PRESSED_PERCENT`].
+/// Percent of a segment that may live: below [`MODERATE_USAGE_PERCENT`], above, above [`DISK_PRESSURE_PERCENT`].
 const THRESHOLDS: [u8; 3] = [25, 50, 75];
 
 /// A pressed disk lets a segment rest for this part of the usual time: most mail leaves within two seconds.
-const PRESSED_AGE_PART: u64 = 30;
+const PRESSURE_AGE_DIVISOR: u64 = 30;
 
 /// Sources of which the moves are not durable: copying does not wait for each flush of the state.
-const AHEAD_MAX: usize = 8;
+const MAX_PENDING_SOURCES: usize = 8;
 
 /// After this a segment with a damaged body, or one that found no room, is tried again, milliseconds.
-const AGAIN_MS: u64 = 3_600_000;
+const CORRUPT_RETRY_MS: u64 = 3_600_000;
 
-/// See [`AGAIN_MS`]: room comes back sooner.
-const NO_ROOM_MS: u64 = 1_000;
+/// See [`CORRUPT_RETRY_MS`]: room comes back sooner.
+const NO_SPACE_RETRY_MS: u64 = 1_000;
 
 /// Why a sealed segment stays; see [`Planner::pinned`].
-pub const REASONS: [&str; 6] = [
+pub const RETENTION_REASONS: [&str; 6] = [
     "collecting",
     "damaged",
     "no room",
@@ -47,7 +47,7 @@ pub const REASONS: [&str; 6] = [
 
 /// A segment to collect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Choice {
+pub struct CollectionChoice {
     /// From here,
     pub source: u64,
     /// to the open segment of this generation.
@@ -63,7 +63,7 @@ pub struct Planner {
     sealed: BTreeMap<u64, u64>,
     busy: BTreeSet<u64>,
     /// Not before these instants.
-    later: BTreeMap<u64, u64>,
+    retry_at: BTreeMap<u64, u64>,
     damaged: BTreeSet<u64>,
 }
 
@@ -75,7 +75,7 @@ impl Planner {
             capacity,
             sealed: BTreeMap::new(),
             busy: BTreeSet::new(),
-            later: BTreeMap::new(),
+            retry_at: BTreeMap::new(),
             damaged: BTreeSet::new(),
         }
     }
@@ -85,11 +85,11 @@ impl Planner {
         &mut self,
         now_ms: u64,
         segments: &[SegmentInfo],
-        live: &BTreeMap<u64, SegmentLive>,
-        disk: &DiskUse,
-    ) -> Option<Choice> {
-        self.look(now_ms, segments);
-        let ahead = if disk.full { 1 } else { AHEAD_MAX };
+        live: &BTreeMap<u64, SegmentLiveData>,
+        disk: &DiskUsage,
+    ) -> Option<CollectionChoice> {
+        self.sync_segments(now_ms, segments);
+        let ahead = if disk.full { 1 } else { MAX_PENDING_SOURCES };
         if self.busy.len() >= ahead {
             return None;
         }
@@ -100,14 +100,14 @@ impl Planner {
             .filter(|segment| self.reason(now_ms, segment, disk).is_none())
             .filter(|segment| cost(segment) > 0 && cost(segment) * 100 < threshold * self.capacity)
             .min_by_key(|segment| cost(segment))
-            .map(|segment| Choice {
+            .map(|segment| CollectionChoice {
                 source: segment.id,
                 generation: (segment.generation + 1).min(GENERATION_MAX),
             })
     }
 
     /// Notes which segments are sealed and since when.
-    fn look(&mut self, now_ms: u64, segments: &[SegmentInfo]) {
+    fn sync_segments(&mut self, now_ms: u64, segments: &[SegmentInfo]) {
         let known: BTreeSet<u64> = segments.iter().map(|segment| segment.id).collect();
         for segment in segments.iter().filter(|segment| segment.sealed) {
             self.sealed.entry(segment.id).or_insert(now_ms);
@@ -115,12 +115,12 @@ impl Planner {
         self.sealed.retain(|id, _| known.contains(id));
         self.busy.retain(|id| known.contains(id));
         self.damaged.retain(|id| known.contains(id));
-        self.later
+        self.retry_at
             .retain(|id, until| known.contains(id) && *until > now_ms);
     }
 
     /// Why a segment is not to be collected, whatever lives in it.
-    fn reason(&self, now_ms: u64, segment: &SegmentInfo, disk: &DiskUse) -> Option<&'static str> {
+    fn reason(&self, now_ms: u64, segment: &SegmentInfo, disk: &DiskUsage) -> Option<&'static str> {
         let age = self
             .sealed
             .get(&segment.id)
@@ -129,7 +129,7 @@ impl Planner {
             Some("open")
         } else if self.busy.contains(&segment.id) {
             Some("collecting")
-        } else if self.later.contains_key(&segment.id) {
+        } else if self.retry_at.contains_key(&segment.id) {
             Some(match self.damaged.contains(&segment.id) {
                 true => "damaged",
                 false => "no room",
@@ -144,26 +144,28 @@ impl Planner {
     }
 
     /// Percent of a segment that may live.
-    pub fn threshold(&self, disk: &DiskUse) -> u8 {
+    pub fn threshold(&self, disk: &DiskUsage) -> u8 {
         let [usual, half, pressed] = THRESHOLDS;
         self.config.threshold.unwrap_or(match disk.percent {
-            percent if percent > PRESSED_PERCENT || disk.full => pressed,
-            percent if percent >= HALF_PERCENT => half,
+            percent if percent > DISK_PRESSURE_PERCENT || disk.full => pressed,
+            percent if percent >= MODERATE_USAGE_PERCENT => half,
             _ => usual,
         })
     }
 
     /// Waiting for mail to leave by itself saves copies, but room is worth more when it is short.
-    fn min_age(&self, disk: &DiskUse) -> u64 {
+    fn min_age(&self, disk: &DiskUsage) -> u64 {
         match disk.percent {
             _ if disk.full => 0,
-            percent if percent > PRESSED_PERCENT => self.config.min_age_ms / PRESSED_AGE_PART,
+            percent if percent > DISK_PRESSURE_PERCENT => {
+                self.config.min_age_ms / PRESSURE_AGE_DIVISOR
+            }
             _ => self.config.min_age_ms,
         }
     }
 
     /// The choice was taken.
-    pub fn begun(&mut self, source: u64) {
+    pub fn mark_started(&mut self, source: u64) {
         self.busy.insert(source);
     }
 
@@ -173,19 +175,19 @@ impl Planner {
     }
 
     /// Its moves are durable, or it was given up.
-    pub fn ended(&mut self, source: u64) {
+    pub fn mark_finished(&mut self, source: u64) {
         self.busy.remove(&source);
     }
 
     /// Something in it cannot be read.
     pub fn damaged(&mut self, source: u64, now_ms: u64) {
         self.damaged.insert(source);
-        self.later.insert(source, now_ms + AGAIN_MS);
+        self.retry_at.insert(source, now_ms + CORRUPT_RETRY_MS);
     }
 
     /// There was no room for what lives in it.
     pub fn no_room(&mut self, source: u64, now_ms: u64) {
-        self.later.insert(source, now_ms + NO_ROOM_MS);
+        self.retry_at.insert(source, now_ms + NO_SPACE_RETRY_MS);
     }
 
     /// Segments with damage.
@@ -198,7 +200,7 @@ impl Planner {
         &self,
         now_ms: u64,
         segments: &[SegmentInfo],
-        disk: &DiskUse,
+        disk: &DiskUsage,
     ) -> BTreeMap<&'static str, u64> {
         let mut oldest = BTreeMap::new();
         for segment in segments.iter().filter(|segment| segment.sealed) {
@@ -215,7 +217,7 @@ impl Planner {
 }
 
 /// Octets that copies of what lives would take.
-pub fn copy_bytes(live: Option<SegmentLive>) -> u64 {
+pub fn copy_bytes(live: Option<SegmentLiveData>) -> u64 {
     live.map_or(0, |live| live.bytes + live.count * COPY_OVERHEAD)
 }
 
@@ -235,18 +237,18 @@ mod tests {
         }
     }
 
-    fn percent_lives(percent: u64) -> SegmentLive {
-        SegmentLive {
+    fn percent_lives(percent: u64) -> SegmentLiveData {
+        SegmentLiveData {
             bytes: CAPACITY * percent / 100 - COPY_OVERHEAD,
             count: 1,
         }
     }
 
-    fn disk(percent: u8) -> DiskUse {
-        DiskUse {
+    fn disk(percent: u8) -> DiskUsage {
+        DiskUsage {
             percent,
             full: percent > 95,
-            ..DiskUse::default()
+            ..DiskUsage::default()
         }
     }
 
@@ -260,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_threshold_rises_with_the_disk_and_the_young_are_left_alone() {
+    fn threshold_and_min_age_follow_disk_usage() {
         assert_eq!(chosen(10, 24, 60_000), Some(7));
         assert_eq!(chosen(10, 26, 60_000), None);
         assert_eq!(chosen(10, 24, 59_999), None, "young");
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_emptiest_goes_first_and_none_that_the_log_still_needs() {
+    fn picks_emptiest_eligible_segment_first() {
         let mut planner = Planner::new(CollectConfig::default(), CAPACITY);
         let mut segments: Vec<_> = (1..=5).map(|id| segment(id, 0)).collect();
         segments[0].truncated = false;
@@ -286,14 +288,14 @@ mod tests {
         assert_eq!(next(&mut planner, 0), None);
         let mut order = Vec::new();
         while let Some(choice) = next(&mut planner, 60_000) {
-            planner.begun(choice.source);
+            planner.mark_started(choice.source);
             order.push((choice.source, choice.generation));
         }
         assert_eq!(order, [(4, 1), (5, 3), (3, 1)]);
     }
 
     #[test]
-    fn damage_in_one_segment_stops_nobody_else() {
+    fn corrupt_segment_does_not_block_others() {
         let mut planner = Planner::new(CollectConfig::default(), CAPACITY);
         let segments = [segment(1, 0), segment(2, 0)];
         let live = [(1, percent_lives(1)), (2, percent_lives(2))].into();
@@ -308,7 +310,7 @@ mod tests {
         let pinned = planner.pinned(60_001, &segments, &disk(0));
         assert_eq!(pinned["damaged"], 60_001);
         assert_eq!(
-            next(&mut planner, 60_000 + AGAIN_MS),
+            next(&mut planner, 60_000 + CORRUPT_RETRY_MS),
             Some(1),
             "tried again"
         );

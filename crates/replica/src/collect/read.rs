@@ -10,7 +10,7 @@ use super::BodyIndex;
 /// A body that was not read.
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
-pub struct Unread {
+pub struct BodyReadError {
     /// Where it was looked for last: by the durable state, when that names another place than was asked for.
     pub location: Location,
     /// Why.
@@ -18,25 +18,26 @@ pub struct Unread {
     pub error: ReadError,
 }
 
-impl Unread {
+impl BodyReadError {
     /// The durable state names this place: a segment is given back only after that is no longer so. One that is not there
     /// was not recycled, but lost.
-    fn into_damage(self) -> Unread {
-        let Unread { location, error } = self;
+    fn into_damage(self) -> BodyReadError {
+        let BodyReadError { location, error } = self;
         let error = match error {
             ReadError::Recycled { segment } => ReadError::Corrupt {
                 segment,
                 offset: location.offset,
-                what: MISSING,
+                what: SEGMENT_MISSING,
             },
             other => other,
         };
-        Unread { location, error }
+        BodyReadError { location, error }
     }
 }
 
 /// What is wrong with a place in a segment that is not there.
-pub(super) const MISSING: &str = "the segment's file is missing, and mail that lives lies in it";
+pub(super) const SEGMENT_MISSING: &str =
+    "the segment's file is missing, and mail that lives lies in it";
 
 /// Reads bodies; cheap to clone.
 #[derive(Clone)]
@@ -60,7 +61,7 @@ impl BodyReader {
     /// that is so.
     ///
     /// # Errors
-    /// [`Unread`]; but for [`ReadError::Recycled`] it is damage, and another replica has the body.
+    /// [`BodyReadError`]; but for [`ReadError::Recycled`] it is damage, and another replica has the body.
     pub fn read_data(
         &self,
         location: Location,
@@ -68,11 +69,11 @@ impl BodyReader {
         index: u64,
         offset: u32,
         len: u32,
-    ) -> Result<Bytes, Unread> {
+    ) -> Result<Bytes, BodyReadError> {
         let read = |location| {
             self.reader
                 .read_data(location, group, index, offset, len)
-                .map_err(|error| Unread { location, error })
+                .map_err(|error| BodyReadError { location, error })
         };
         let first = read(location);
         if first.is_ok() {
@@ -85,8 +86,8 @@ impl BodyReader {
             rows.locate(replica, index).ok().flatten()
         });
         match now {
-            Some(now) if now != location => read(now).map_err(Unread::into_damage),
-            Some(_) => first.map_err(Unread::into_damage),
+            Some(now) if now != location => read(now).map_err(BodyReadError::into_damage),
+            Some(_) => first.map_err(BodyReadError::into_damage),
             None => first,
         }
     }

@@ -3,9 +3,9 @@
 
 use std::io;
 
-use wal::{Found, Segments, Walk};
+use wal::{SegmentCursor, SegmentItem, Segments};
 
-use super::Pace;
+use super::ByteThrottle;
 
 /// About 1 % of what a disk of a server reads, octets a second.
 pub const RATE: u64 = 2 << 20;
@@ -24,22 +24,22 @@ const IDLE_US: u64 = 1_000_000;
 
 /// Where the scrubber is.
 #[derive(Debug, Default)]
-pub struct Scrub {
-    walk: Option<(u64, Walk)>,
+pub struct Scrubber {
+    walk: Option<(u64, SegmentCursor)>,
     /// The last segment that was begun.
     last: Option<u64>,
     /// Damage was met in the present segment.
     suspicious: bool,
-    pace: Pace,
+    pace: ByteThrottle,
     /// Octets read since the start.
     pub read_bytes: u64,
     /// Passes ended since the start.
     pub passes: u64,
 }
 
-impl Scrub {
+impl Scrubber {
     /// Reads a little. Gives the segment in which something does not pass its checksum, or that the device does not give
-    /// back, at that segment's end: what was hit is for [`super::Collector::suspect`] to find out.
+    /// back, at that segment's end: what was hit is for [`super::Collector::flag_corrupt`] to find out.
     pub fn step(&mut self, segments: &Segments, segment_bytes: u64, now_us: u64) -> Option<u64> {
         let sealed: Vec<u64> = segments
             .list()
@@ -68,11 +68,11 @@ impl Scrub {
         let mut ended = false;
         let mut left = STEP_BYTES;
         let suspicious = &mut self.suspicious;
-        let gone = walk.go(|found| {
+        let result = walk.visit(|found| {
             match found {
-                Found::End => ended = true,
-                Found::Gap => *suspicious = true,
-                Found::Entry {
+                SegmentItem::End => ended = true,
+                SegmentItem::Gap => *suspicious = true,
+                SegmentItem::Entry {
                     location, intact, ..
                 } => {
                     *suspicious |= !intact;
@@ -83,21 +83,21 @@ impl Scrub {
             !ended && left > 0
         });
         // While it was read, too.
-        let stands = segments.list().iter().any(|segment| segment.id == id);
-        if let Err(error) = gone {
+        let still_exists = segments.list().iter().any(|segment| segment.id == id);
+        if let Err(error) = result {
             // The rest of it is read by the rows that name it, one body at a time.
-            unreadable(id, &error);
+            log_unreadable(id, &error);
             (self.suspicious, ended) = (true, true);
         }
         let read = walk.offset().saturating_sub(from);
         self.read_bytes += read;
-        self.pace.did(read, rate, now_us);
+        self.pace.record(read, rate, now_us);
         if !ended {
             self.walk = Some((id, walk));
             return None;
         }
         let suspicious = std::mem::take(&mut self.suspicious);
-        (suspicious && stands).then_some(id)
+        (suspicious && still_exists).then_some(id)
     }
 
     /// The next segment; one that cannot even be opened is suspect.
@@ -112,13 +112,13 @@ impl Scrub {
         };
         self.last = Some(next);
         self.suspicious = false;
-        match Walk::begin_on_device(segments, next) {
+        match SegmentCursor::begin_on_device(segments, next) {
             Ok(walk) => {
                 self.walk = walk.map(|walk| (next, walk));
                 None
             }
             Err(error) => {
-                unreadable(next, &error);
+                log_unreadable(next, &error);
                 Some(next)
             }
         }
@@ -130,6 +130,6 @@ impl Scrub {
     }
 }
 
-fn unreadable(segment: u64, error: &io::Error) {
+fn log_unreadable(segment: u64, error: &io::Error) {
     tracing::error!(segment, %error, "the scrubber cannot read a segment of the log: look at the disk");
 }

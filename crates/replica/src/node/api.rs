@@ -83,7 +83,7 @@ pub struct GroupConfig {
     pub limits: Limits,
     /// Whether an entry with data brings mail, by its context. What a leader knows of its proposals a follower must see from
     /// the entry: a settle with a report has data too, and must get into a full disk's reserved segments.
-    pub brings_mail: fn(&[u8]) -> bool,
+    pub carries_mail: fn(&[u8]) -> bool,
 }
 
 impl GroupConfig {
@@ -97,7 +97,7 @@ impl GroupConfig {
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: HEARTBEAT_TICKS,
             limits: Limits::default(),
-            brings_mail: |_| true,
+            carries_mail: |_| true,
         }
     }
 }
@@ -256,7 +256,7 @@ pub enum Role {
 
 /// Why a proposal was not taken. Nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum ProposalRejection {
     /// Another replica leads.
     NotLeader {
         /// Its peer id, when known.
@@ -345,7 +345,7 @@ pub enum Action {
         /// [`Proposal::ticket`].
         ticket: u64,
         /// Why.
-        why: Refusal,
+        reason: ProposalRejection,
     },
     /// Role, term or leader changed.
     Role {
@@ -435,7 +435,7 @@ pub struct GroupStatus {
     /// Octets handed out and not applied.
     pub unapplied_bytes: u64,
     /// The disk is late by more than two election timeouts.
-    pub disk_late: bool,
+    pub disk_stalled: bool,
     /// The members.
     pub members: Membership,
     /// Empty unless this replica leads.

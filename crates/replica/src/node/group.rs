@@ -12,7 +12,7 @@ use crate::storage::{GroupLog, hard_state_from_log};
 use crate::trace;
 
 /// Applied entries that stay cached: a new leader seldom finds a follower further behind, and then reads them from disk.
-const KEPT_ENTRIES: u64 = 32;
+const CACHED_APPLIED_ENTRIES: u64 = 32;
 
 /// A proposal that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ pub(super) struct Unpersisted {
 
 /// What was last told of role, term and leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Standing {
+pub(super) struct RoleState {
     pub(super) role: Role,
     pub(super) term: u64,
     pub(super) leader: Option<u64>,
@@ -54,33 +54,33 @@ pub struct Group {
     /// The last Ready with a new term or vote that is not durable; 0: there is none.
     pub(super) unsynced_vote: u64,
     /// What a leader must not send before that one is durable.
-    pub(super) held: Vec<Message>,
+    pub(super) held_messages: Vec<Message>,
     /// A commit index that waits for any later write; nobody waits for it.
-    pub(super) late_commit: Option<HardState>,
-    pub(super) standing: Standing,
+    pub(super) deferred_commit: Option<HardState>,
+    pub(super) role_state: RoleState,
     /// This leader's first entry.
     pub(super) noop: Option<u64>,
     pub(super) ticks: u64,
     /// Handed out to be applied, up to here.
-    pub(super) handed_out: u64,
+    pub(super) dispatched_index: u64,
     /// (index, octets) of what is handed out and not applied, oldest first.
     pub(super) unapplied: VecDeque<(u64, u64)>,
     pub(super) unapplied_bytes: u64,
     /// Tick at which each peer was last heard of.
-    pub(super) heard: BTreeMap<u64, u64>,
+    pub(super) last_heard: BTreeMap<u64, u64>,
     /// Tick at which a leader of this replica's term last spoke to it.
-    pub(super) led_at: Option<u64>,
+    pub(super) last_leader_contact: Option<u64>,
     pub(super) needs_snapshot: BTreeSet<u64>,
     /// Every member that counts has everything up to here, durably.
-    pub(super) floor: u64,
+    pub(super) truncation_floor: u64,
     /// Peers with a full disk; this one too.
     pub(super) full: BTreeSet<u64>,
     /// What each peer last acknowledged, and the tick at which that was seen first.
-    pub(super) advanced: BTreeMap<u64, (u64, u64)>,
-    pub(super) fetches: BTreeMap<u64, Fetching>,
+    pub(super) last_progress: BTreeMap<u64, (u64, u64)>,
+    pub(super) fetches: BTreeMap<u64, PendingFetch>,
     pub(super) next_fetch: u64,
     pub(super) members: Membership,
-    pub(super) steps: super::steps::Steps,
+    pub(super) steps: super::steps::MembershipReconciler,
     pub(super) snapshots: super::snapshot::Snapshots,
     pub(super) stopped: bool,
     #[cfg(feature = "planted-bugs")]
@@ -91,7 +91,7 @@ pub struct Group {
 
 /// A read for lagging followers that is under way.
 #[derive(Debug)]
-pub(super) struct Fetching {
+pub(super) struct PendingFetch {
     pub(super) low: u64,
     /// (index, term, location) that were asked for.
     pub(super) entries: Vec<(u64, u64, Location)>,
@@ -140,7 +140,7 @@ impl Group {
         let raw = RawNode::new(&raft_config(&config, applied), log, &logger)
             .map_err(|source| StartError::Raft { group, source })?;
         let members = config.members.clone();
-        let standing = Standing {
+        let standing = RoleState {
             role: Role::Follower,
             term: hard_state.term,
             leader: None,
@@ -152,24 +152,24 @@ impl Group {
             waiters: BTreeMap::new(),
             unpersisted: VecDeque::new(),
             unsynced_vote: 0,
-            held: Vec::new(),
-            late_commit: None,
-            standing,
+            held_messages: Vec::new(),
+            deferred_commit: None,
+            role_state: standing,
             noop: None,
             ticks: 0,
-            handed_out: applied,
+            dispatched_index: applied,
             unapplied: VecDeque::new(),
             unapplied_bytes: 0,
-            heard: BTreeMap::new(),
-            led_at: None,
+            last_heard: BTreeMap::new(),
+            last_leader_contact: None,
             needs_snapshot: BTreeSet::new(),
-            floor: 0,
+            truncation_floor: 0,
             full: BTreeSet::new(),
-            advanced: BTreeMap::new(),
+            last_progress: BTreeMap::new(),
             fetches: BTreeMap::new(),
             next_fetch: 0,
             members,
-            steps: super::steps::Steps::default(),
+            steps: super::steps::MembershipReconciler::default(),
             snapshots: super::snapshot::Snapshots::default(),
             stopped: false,
             #[cfg(feature = "planted-bugs")]
@@ -251,12 +251,12 @@ impl Group {
 
     /// What this replica is now.
     pub fn role(&self) -> Role {
-        self.standing.role
+        self.role_state.role
     }
 
     /// Peer id of the leader, when known.
     pub fn leader(&self) -> Option<u64> {
-        self.standing.leader
+        self.role_state.leader
     }
 
     /// Raft term.
@@ -268,10 +268,13 @@ impl Group {
     /// is said, somebody counts on this replica.
     pub fn is_needed(&self) -> bool {
         let lately = 2 * self.config.election_ticks.end as u64;
-        self.leads() || self.led_at.is_some_and(|at| self.ticks - at <= lately)
+        self.is_leader()
+            || self
+                .last_leader_contact
+                .is_some_and(|at| self.ticks - at <= lately)
     }
 
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
@@ -290,33 +293,33 @@ impl Group {
             // Raft sends it again.
             MsgAppend if !message.entries.is_empty() && self.raw.store().is_exhausted() => return,
             // What waits for room cannot be overtaken: more of it would only fill the memory.
-            MsgAppend if self.disk_late() && self.full.contains(&self.config.peer_id) => return,
+            MsgAppend if self.disk_stalled() && self.full.contains(&self.config.peer_id) => return,
             // A replica whose disk does not answer must not lead.
-            MsgTimeoutNow if self.disk_late() || self.installs() => return,
+            MsgTimeoutNow if self.disk_stalled() || self.is_installing() => return,
             MsgHeartbeat => {
                 let (known, last) = (message.commit, self.raw.raft.raft_log.last_index());
                 if known > last && message.term >= self.raw.raft.term {
                     let group = self.config.group;
                     return self.abort(AbortReason::LostEntries { group, last, known });
                 }
-                self.hear_floor(&mut message);
+                self.extract_floor(&mut message);
             }
             _ => {}
         }
-        self.heard.insert(from, self.ticks);
+        self.last_heard.insert(from, self.ticks);
         let leads = matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat);
         if leads && message.term >= self.raw.raft.term {
-            self.led_at = Some(self.ticks);
+            self.last_leader_contact = Some(self.ticks);
         }
         // Stale and foreign messages are refused here; whoever sent them will notice by himself.
         let _ = self.raw.step(message);
-        if self.leads() {
+        if self.is_leader() {
             self.never_send_below_match(from);
         }
     }
 
     fn applied(&mut self, index: u64) {
-        if index <= self.raw.raft.raft_log.applied() || index > self.handed_out {
+        if index <= self.raw.raft.raft_log.applied() || index > self.dispatched_index {
             return;
         }
         while let Some(&(first, bytes)) = self.unapplied.front() {
@@ -328,11 +331,11 @@ impl Group {
         }
         self.raw.advance_apply_to(index);
         // Memory that is used again soon is still in the processor's cache, and is not given back to the system in between.
-        let peers = self.raw.raft.prs().iter().filter(|_| self.leads());
+        let peers = self.raw.raft.prs().iter().filter(|_| self.is_leader());
         let used = peers.fold(index, |least, (_, peer)| least.min(peer.matched));
         self.raw
             .mut_store()
-            .evict_to(used.saturating_sub(KEPT_ENTRIES));
+            .evict_to(used.saturating_sub(CACHED_APPLIED_ENTRIES));
     }
 
     fn fetched(&mut self, id: u64, entries: Vec<(u64, Bytes, Bytes)>) {
@@ -342,18 +345,18 @@ impl Group {
         let log = self.raw.mut_store();
         for (index, context, data) in entries {
             // Entries that were replaced while they were being read are other entries now.
-            let asked = fetching.entries.iter().find(|entry| entry.0 == index);
-            if asked.is_some_and(|asked| log.term_of(index) == Some(asked.1)) {
-                log.lend(index, context, data);
+            let requested = fetching.entries.iter().find(|entry| entry.0 == index);
+            if requested.is_some_and(|requested| log.term_of(index) == Some(requested.1)) {
+                log.add_fetched(index, context, data);
             }
         }
-        if log.lent() {
+        if log.has_fetched() {
             for context in fetching.contexts {
                 self.raw.on_entries_fetched(context);
             }
             // Asked for again by what Raft just did: those follow.
             self.collect_fetches();
-            self.raw.mut_store().end_loan();
+            self.raw.mut_store().clear_fetched();
         }
     }
 
@@ -407,6 +410,6 @@ fn raft_config(config: &GroupConfig, applied: u64) -> Config {
 }
 
 /// Whether term or vote differ: these must be durable before anything that follows from them leaves.
-pub(super) fn new_vote(old: &RaftHardState, new: &RaftHardState) -> bool {
+pub(super) fn term_or_vote_changed(old: &RaftHardState, new: &RaftHardState) -> bool {
     (old.term, old.vote) != (new.term, new.vote)
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use raft::eraftpb::{Message, MessageType};
 use raft::{GetEntriesContext, ProgressState};
 
-use super::group::Fetching;
+use super::group::PendingFetch;
 use super::planted::Mutation;
 use super::{Action, FetchEntry, Group, GroupStatus, PeerStatus};
-use crate::storage::Wanted;
+use crate::storage::FetchRequest;
 
 /// Reads under way for lagging followers of one group: each is a message long, so this bounds the memory.
 const FETCHES_MAX: usize = 4;
@@ -17,26 +17,26 @@ const FETCH_CONTEXTS_MAX: usize = 16;
 
 impl Group {
     /// A new leader knows nothing of the others yet: their silence begins now.
-    pub(super) fn begin_to_lead(&mut self) {
+    pub(super) fn init_leader_state(&mut self) {
         let peers: Vec<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
         for peer in peers {
-            self.heard.insert(peer, self.ticks);
+            self.last_heard.insert(peer, self.ticks);
         }
         self.needs_snapshot.clear();
-        self.advanced.clear();
-        self.begin_steps();
+        self.last_progress.clear();
+        self.reset_reconciler();
         self.pace_full_peers();
     }
 
     /// The members changed: the silence of a new one begins now, and nothing is remembered of one that left.
-    pub(super) fn meet_members(&mut self) {
+    pub(super) fn sync_peer_tracking(&mut self) {
         let peers: BTreeSet<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
         for peer in &peers {
-            self.heard.entry(*peer).or_insert(self.ticks);
+            self.last_heard.entry(*peer).or_insert(self.ticks);
         }
-        self.heard.retain(|peer, _| peers.contains(peer));
+        self.last_heard.retain(|peer, _| peers.contains(peer));
         self.needs_snapshot.retain(|peer| peers.contains(peer));
-        self.advanced.retain(|peer, _| peers.contains(peer));
+        self.last_progress.retain(|peer, _| peers.contains(peer));
         self.drop_snapshots(|peer| !peers.contains(&peer));
         self.pace_full_peers();
     }
@@ -95,7 +95,7 @@ impl Group {
     }
 
     pub(super) fn transfer_leader(&mut self, to: Option<u64>) {
-        if !self.leads() {
+        if !self.is_leader() {
             return;
         }
         let voter = |peer: &u64| self.members.voters.contains(peer);
@@ -117,7 +117,7 @@ impl Group {
         // Raft forgets who is active at each check of its quorum; until the next responses, the one that was heard last is taken.
         let heard = |peer, active| match active {
             true => u64::MAX,
-            false => self.heard.get(&peer).copied().unwrap_or(0),
+            false => self.last_heard.get(&peer).copied().unwrap_or(0),
         };
         // Ties go to the lower id, so that a run can be repeated.
         others
@@ -128,16 +128,16 @@ impl Group {
 
     pub(super) fn truncate(&mut self, upto: u64, over_budget: bool) {
         self.snapshots.over_budget = over_budget;
-        if self.leads() {
+        if self.is_leader() {
             self.raise_floor(over_budget);
         }
         // A snapshot under way is of what was durable here; all others may have been further then.
         let held = match self.planted(Mutation::TruncatesPast) {
             true => u64::MAX,
-            false => self.snapshots.holds(),
+            false => self.snapshots.min_outgoing_index(),
         };
         let applied = self.raw.raft.raft_log.applied();
-        let upto = upto.min(applied).min(self.floor).min(held);
+        let upto = upto.min(applied).min(self.truncation_floor).min(held);
         if upto >= self.raw.store().first() {
             self.raw.mut_store().truncate_to(upto);
             self.actions.push(Action::Truncated {
@@ -162,7 +162,7 @@ impl Group {
             .collect();
         for (peer, matched) in progress {
             let own = peer == self.config.peer_id;
-            let quiet = self.ticks - self.heard.get(&peer).copied().unwrap_or(0);
+            let quiet = self.ticks - self.last_heard.get(&peer).copied().unwrap_or(0);
             let stuck = !own && self.is_stuck(peer, matched);
             if !own && over_budget && (quiet >= silent || stuck) {
                 if self.needs_snapshot.insert(peer) {
@@ -186,18 +186,21 @@ impl Group {
             }
         }
         if floor != u64::MAX {
-            self.floor = self.floor.max(floor);
+            self.truncation_floor = self.truncation_floor.max(floor);
         }
     }
 
     /// Its disk is full, it has not come forward for [`super::Limits::stuck_ticks`], and what the log keeps for it fills our
     /// own disk: waiting would stop everybody for one. Never when a majority would not be left that has it all.
     fn is_stuck(&mut self, peer: u64, matched: u64) -> bool {
-        let advanced = self.advanced.entry(peer).or_insert((matched, self.ticks));
+        let advanced = self
+            .last_progress
+            .entry(peer)
+            .or_insert((matched, self.ticks));
         if advanced.0 != matched {
             *advanced = (matched, self.ticks);
         }
-        let stands = self.ticks - advanced.1 >= self.config.limits.stuck_ticks;
+        let stalled = self.ticks - advanced.1 >= self.config.limits.stuck_ticks;
         let full = self.full.contains(&peer) && self.full.contains(&self.config.peer_id);
         let raft = &self.raw.raft;
         let committed = raft.raft_log.committed;
@@ -209,29 +212,29 @@ impl Group {
                         .get(voter)
                         .is_some_and(|p| p.matched >= committed)
         });
-        stands && full && matched < committed && complete.count() > self.members.voters.len() / 2
+        stalled && full && matched < committed && complete.count() > self.members.voters.len() / 2
     }
 
     /// Followers cannot see how far the others are. The leader's heartbeats carry it in a field that Raft uses only
     /// for ReadIndex, which nothing here does.
-    pub(super) fn tell_floor(&self, message: &mut Message) {
-        if message.get_msg_type() == MessageType::MsgHeartbeat && self.floor > 0 {
-            message.context = self.floor.to_be_bytes().to_vec().into();
+    pub(super) fn attach_floor(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat && self.truncation_floor > 0 {
+            message.context = self.truncation_floor.to_be_bytes().to_vec().into();
         }
     }
 
-    pub(super) fn hear_floor(&mut self, message: &mut Message) {
-        let told = std::mem::take(&mut message.context);
+    pub(super) fn extract_floor(&mut self, message: &mut Message) {
+        let context = std::mem::take(&mut message.context);
         if message.term >= self.raw.raft.term
-            && let Ok(floor) = <[u8; 8]>::try_from(&told[..])
+            && let Ok(floor) = <[u8; 8]>::try_from(&context[..])
         {
-            self.floor = self.floor.max(u64::from_be_bytes(floor));
+            self.truncation_floor = self.truncation_floor.max(u64::from_be_bytes(floor));
         }
     }
 
     /// Turns what Raft could not read into reads for the driver.
     pub(super) fn collect_fetches(&mut self) {
-        for wanted in self.raw.mut_store().take_wanted() {
+        for wanted in self.raw.mut_store().take_fetch_requests() {
             let under_way = self.fetches.len();
             let same = self
                 .fetches
@@ -248,8 +251,8 @@ impl Group {
         }
     }
 
-    fn begin_fetch(&mut self, wanted: Wanted) {
-        let Wanted {
+    fn begin_fetch(&mut self, wanted: FetchRequest) {
+        let FetchRequest {
             low,
             high,
             max_bytes,
@@ -289,7 +292,7 @@ impl Group {
         let contexts: Vec<GetEntriesContext> = vec![context];
         self.fetches.insert(
             id,
-            Fetching {
+            PendingFetch {
                 low,
                 entries,
                 contexts,
@@ -302,7 +305,7 @@ impl Group {
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
         let mut peers: Vec<PeerStatus> = Vec::new();
-        if self.leads() {
+        if self.is_leader() {
             let others = raft
                 .prs()
                 .iter()
@@ -317,9 +320,9 @@ impl Group {
                     ProgressState::Snapshot => "snapshot",
                 },
                 learner: self.members.learners.contains(&peer),
-                silent_ticks: self.ticks - self.heard.get(&peer).copied().unwrap_or(0),
+                silent_ticks: self.ticks - self.last_heard.get(&peer).copied().unwrap_or(0),
                 needs_snapshot: self.needs_snapshot.contains(&peer) || self.snapshots.wanted(peer),
-                snapshot: self.snapshots.to(peer),
+                snapshot: self.snapshots.outgoing_id(peer),
                 full: self.full.contains(&peer),
             }));
             peers.sort_by_key(|peer| peer.peer);
@@ -327,16 +330,16 @@ impl Group {
         GroupStatus {
             group: self.config.group,
             peer: self.config.peer_id,
-            role: self.standing.role,
+            role: self.role_state.role,
             term: raft.term,
-            leader: self.standing.leader,
+            leader: self.role_state.leader,
             first: self.raw.store().first(),
             last: log.last_index(),
             persisted: log.persisted,
             committed: log.committed,
             applied: log.applied(),
             unapplied_bytes: self.unapplied_bytes,
-            disk_late: self.disk_late(),
+            disk_stalled: self.disk_stalled(),
             members: self.members.clone(),
             peers,
         }

@@ -15,7 +15,7 @@ mod tests;
 mod watch;
 
 pub use crate::membership::Membership;
-pub use crate::wire::snapshot::Made;
+pub use crate::wire::snapshot::SnapshotMeta;
 pub use api::*;
 pub use group::Group;
 #[cfg(feature = "planted-bugs")]

@@ -4,22 +4,22 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::group::Waiter;
 use super::planted::Mutation;
-use super::{Action, Group, Proposal, Refusal};
+use super::{Action, Group, Proposal, ProposalRejection};
 
 impl Group {
     pub(super) fn propose(&mut self, proposals: Vec<Proposal>) {
         // A follower would forward proposals to the leader, and a leader that is leaving would drop them.
         let leaving = self.raw.raft.lead_transferee;
-        if !self.leads() || leaving.is_some() {
+        if !self.is_leader() || leaving.is_some() {
             let leader = leaving.or(Some(self.raw.raft.leader_id).filter(|&leader| leader != 0));
-            return self.refuse(proposals, Refusal::NotLeader { leader });
+            return self.refuse(proposals, ProposalRejection::NotLeader { leader });
         }
         if self.unapplied_bytes > self.config.limits.unapplied_bytes {
-            return self.refuse(proposals, Refusal::Busy);
+            return self.refuse(proposals, ProposalRejection::Busy);
         }
-        let (proposals, slowed) = self.slow_down(proposals);
-        self.refuse(slowed, Refusal::Busy);
-        let (most, most_bytes) = (
+        let (proposals, slowed) = self.throttle_proposals(proposals);
+        self.refuse(slowed, ProposalRejection::Busy);
+        let (max_entries, max_bytes) = (
             self.config.limits.proposal_entries,
             self.config.limits.proposal_bytes,
         );
@@ -27,7 +27,7 @@ impl Group {
         let mut bytes = 0;
         for proposal in proposals {
             let more = proposal.context.len() + proposal.data.len();
-            if !batch.is_empty() && (batch.len() >= most || bytes + more > most_bytes) {
+            if !batch.is_empty() && (batch.len() >= max_entries || bytes + more > max_bytes) {
                 self.propose_batch(std::mem::take(&mut batch));
                 bytes = 0;
             }
@@ -78,7 +78,7 @@ impl Group {
                 }
             }
             Err(raft::Error::ProposalDropped) if after == before => {
-                self.refuse(batch, Refusal::Busy);
+                self.refuse(batch, ProposalRejection::Busy);
             }
             _ => {
                 let tickets = batch.into_iter().map(|proposal| proposal.ticket);
@@ -88,10 +88,10 @@ impl Group {
         }
     }
 
-    fn refuse(&mut self, proposals: Vec<Proposal>, why: Refusal) {
+    fn refuse(&mut self, proposals: Vec<Proposal>, reason: ProposalRejection) {
         let tickets = proposals.into_iter().map(|proposal| proposal.ticket);
         self.actions
-            .extend(tickets.map(|ticket| Action::Refused { ticket, why }));
+            .extend(tickets.map(|ticket| Action::Refused { ticket, reason }));
     }
 
     /// Answers what is committed. The commit index may be ahead of our own disk: a majority is what counts.

@@ -15,7 +15,7 @@ use raft::eraftpb::{
 };
 use wal::{EntryKind, Location, WriteTask};
 
-use super::group::{Standing, Unpersisted, new_vote};
+use super::group::{RoleState, Unpersisted, term_or_vote_changed};
 use super::planted::Mutation;
 use super::{AbortReason, Action, Committed, Group, Membership, Role};
 use crate::storage::{hard_state_to_log, to_log};
@@ -27,7 +27,7 @@ impl Group {
             self.process_ready();
         }
         if !self.stopped {
-            self.follow_standing();
+            self.update_role_state();
             self.collect_fetches();
             self.collect_snapshots();
         }
@@ -47,19 +47,19 @@ impl Group {
 
         let log = self.raw.mut_store();
         if let Some(new) = &hard_state {
-            if new_vote(log.hard_state(), new) {
+            if term_or_vote_changed(log.hard_state(), new) {
                 self.unsynced_vote = number;
             }
             log.set_hard_state(new.clone());
         }
         if let Some(snapshot) = &snapshot {
             self.members = log.reset_to(snapshot);
-            self.handed_out = snapshot.get_metadata().index;
+            self.dispatched_index = snapshot.get_metadata().index;
         }
         log.truncate_and_append(number, &entries);
         self.raw.advance_append_async(ready);
         if snapshot.is_some() {
-            self.meet_members();
+            self.sync_peer_tracking();
         }
 
         self.send_early(now);
@@ -67,16 +67,16 @@ impl Group {
         if must_sync {
             self.submit(number, entries, hard_state, later, snapshot);
         } else {
-            self.let_pass(number, hard_state, later);
+            self.advance_without_write(number, hard_state, later);
         }
-        self.follow_standing();
-        self.hand_out(committed);
+        self.update_role_state();
+        self.dispatch_committed(committed);
     }
 
     /// A leader's messages.
     fn send_early(&mut self, messages: Vec<Message>) {
         if self.unsynced_vote > 0 && !self.planted(Mutation::NoGate) {
-            self.held.extend(messages);
+            self.held_messages.extend(messages);
         } else {
             self.send(messages);
         }
@@ -102,7 +102,7 @@ impl Group {
         messages: Vec<Message>,
         snapshot: Option<Snapshot>,
     ) {
-        let late_commit = self.late_commit.take();
+        let late_commit = self.deferred_commit.take();
         let early = self.planted(Mutation::FollowerEarly)
             || (self.planted(Mutation::TermVoteNotWaited) && entries.is_empty());
         let messages = if early {
@@ -138,16 +138,21 @@ impl Group {
             None => {
                 entry.data.is_empty()
                     || entry.get_entry_type() != EntryType::EntryNormal
-                    || !(self.config.brings_mail)(&entry.context)
+                    || !(self.config.carries_mail)(&entry.context)
             }
         }
     }
 
     /// A Ready without a write. A hard state in it has only a new commit index: that rides with any later write, and
     /// nobody waits for it.
-    fn let_pass(&mut self, number: u64, hard_state: Option<RaftHardState>, messages: Vec<Message>) {
+    fn advance_without_write(
+        &mut self,
+        number: u64,
+        hard_state: Option<RaftHardState>,
+        messages: Vec<Message>,
+    ) {
         if let Some(hard_state) = hard_state {
-            self.late_commit = Some(hard_state_to_log(&hard_state));
+            self.deferred_commit = Some(hard_state_to_log(&hard_state));
         }
         let overtake = self.planted(Mutation::EmptyEarly);
         match self.unpersisted.back_mut() {
@@ -167,7 +172,7 @@ impl Group {
     }
 
     pub(super) fn persisted(&mut self, number: u64, locations: &[(u64, Location)]) {
-        self.raw.mut_store().located(number, locations);
+        self.raw.mut_store().set_locations(number, locations);
         let mut reached = 0;
         let mut messages = Vec::new();
         while let Some(first) = self
@@ -182,7 +187,7 @@ impl Group {
         }
         if self.unsynced_vote > 0 && self.unsynced_vote <= number {
             self.unsynced_vote = 0;
-            messages.append(&mut self.held);
+            messages.append(&mut self.held_messages);
         }
         self.send(messages);
         self.end_install(number);
@@ -194,7 +199,7 @@ impl Group {
             return;
         }
         for message in &mut messages {
-            self.tell_floor(message);
+            self.attach_floor(message);
         }
         match self.actions.last_mut() {
             Some(Action::Send(before)) => before.extend(messages),
@@ -203,10 +208,10 @@ impl Group {
     }
 
     /// Answers whoever can be answered, and tells of a change of role, term or leader.
-    fn follow_standing(&mut self) {
+    fn update_role_state(&mut self) {
         self.answer_waiters();
         let raft = &self.raw.raft;
-        let now = Standing {
+        let now = RoleState {
             role: match raft.state {
                 StateRole::Leader => Role::Leader,
                 StateRole::Follower => Role::Follower,
@@ -215,19 +220,19 @@ impl Group {
             term: raft.term,
             leader: Some(raft.leader_id).filter(|&leader| leader != 0),
         };
-        if now == self.standing {
+        if now == self.role_state {
             return;
         }
-        let led = self.standing.role == Role::Leader;
+        let led = self.role_state.role == Role::Leader;
         let leads = now.role == Role::Leader;
-        if led && (!leads || now.term != self.standing.term) {
+        if led && (!leads || now.term != self.role_state.term) {
             self.step_down();
         }
-        if leads && (!led || now.term != self.standing.term) {
-            self.step_up();
+        if leads && (!led || now.term != self.role_state.term) {
+            self.on_become_leader();
         }
-        self.standing = now;
-        let Standing { role, term, leader } = now;
+        self.role_state = now;
+        let RoleState { role, term, leader } = now;
         self.actions.push(Action::Role {
             role,
             term,
@@ -245,7 +250,7 @@ impl Group {
         }
     }
 
-    fn step_up(&mut self) {
+    fn on_become_leader(&mut self) {
         // Proposals may already stand behind it, if they came in the same turn.
         let term = self.raw.raft.term;
         let last = self.raw.raft.raft_log.last_index();
@@ -256,14 +261,17 @@ impl Group {
                 .term(*index)
                 .is_ok_and(|of| of == term)
         };
-        self.noop = (self.handed_out + 1..=last).rev().take_while(own).last();
-        self.raw.mut_store().pin_from(self.handed_out + 1);
-        self.begin_to_lead();
+        self.noop = (self.dispatched_index + 1..=last)
+            .rev()
+            .take_while(own)
+            .last();
+        self.raw.mut_store().pin_from(self.dispatched_index + 1);
+        self.init_leader_state();
     }
 
-    fn hand_out(&mut self, entries: Vec<Entry>) {
+    fn dispatch_committed(&mut self, entries: Vec<Entry>) {
         let Some(last) = entries.last() else { return };
-        self.handed_out = last.index;
+        self.dispatched_index = last.index;
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
             if entry.get_entry_type() != EntryType::EntryNormal && !self.change_members(&entry) {
@@ -272,8 +280,8 @@ impl Group {
             }
             committed.push(self.committed(entry));
         }
-        if self.leads() {
-            self.raw.mut_store().pin_from(self.handed_out + 1);
+        if self.is_leader() {
+            self.raw.mut_store().pin_from(self.dispatched_index + 1);
         }
         self.actions.push(Action::Apply(committed));
     }
@@ -311,7 +319,7 @@ impl Group {
         let Ok(Ok(state)) = outcome else { return false };
         self.members = Membership::from(&state);
         self.raw.mut_store().set_conf_state(state);
-        self.meet_members();
+        self.sync_peer_tracking();
         let members = self.members.clone();
         self.actions.push(Action::ConfChanged {
             index: entry.index,

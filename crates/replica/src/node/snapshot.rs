@@ -11,7 +11,7 @@ use raft::eraftpb::{Message, MessageType, Snapshot};
 use raft::{ProgressState, SnapshotStatus};
 use wal::WriteTask;
 
-use super::{Action, Group, Made, Proposal};
+use super::{Action, Group, Proposal, SnapshotMeta};
 use crate::wire::snapshot as wire;
 
 /// A snapshot that Raft has not asked for again within this time is dropped, ticks: 30 s. Raft asks at each answered
@@ -36,7 +36,7 @@ pub enum SnapshotInput {
         /// Peer id.
         to: u64,
         /// It.
-        made: Option<Made>,
+        made: Option<SnapshotMeta>,
     },
     /// So many octets more left for any follower.
     Progress {
@@ -47,7 +47,7 @@ pub enum SnapshotInput {
     Sent {
         /// Peer id.
         to: u64,
-        /// [`Made::id`].
+        /// [`SnapshotMeta::id`].
         id: u64,
         /// The receiver has it all, durably, and its Raft was told.
         staged: bool,
@@ -73,29 +73,29 @@ pub enum SnapshotAction {
     Send {
         /// Peer id.
         to: u64,
-        /// [`Made::id`].
+        /// [`SnapshotMeta::id`].
         id: u64,
         /// To be handed to the receiver's Raft when everything is staged there.
         message: Box<Message>,
     },
     /// One that was made or is being sent is of no use any more.
     Drop {
-        /// [`Made::id`].
+        /// [`SnapshotMeta::id`].
         id: u64,
     },
     /// Replace rows and bodies by what is staged, after all that was handed out before is applied; then
     /// [`SnapshotInput::Installed`].
-    Install(Made),
+    Install(SnapshotMeta),
     /// What is staged is of no use.
     Discard {
-        /// [`Made::id`].
+        /// [`SnapshotMeta::id`].
         id: u64,
     },
 }
 
 /// On its way to a follower.
 #[derive(Clone, Copy, Debug)]
-struct Sending {
+struct OutgoingSnapshot {
     id: u64,
     index: u64,
     /// It has it, and installs it.
@@ -103,20 +103,20 @@ struct Sending {
     since: u64,
     /// The tick at which it began to be sent, and the octets that left since.
     begun: u64,
-    octets: u64,
+    bytes_sent: u64,
 }
 
-impl Sending {
+impl OutgoingSnapshot {
     /// What appends may take a tick while it is installed: half of what left a tick while it was sent.
     fn pace(&self) -> u64 {
         let ticks = self.since.saturating_sub(self.begun).max(1);
-        (self.octets / ticks / 2).max(PACE_MIN)
+        (self.bytes_sent / ticks / 2).max(PACE_MIN)
     }
 }
 
 /// What comes in.
 #[derive(Debug)]
-struct Installing {
+struct IncomingSnapshot {
     /// Of its Ready.
     number: u64,
     index: u64,
@@ -131,11 +131,11 @@ pub(super) struct Snapshots {
     /// Asked for, by peer, with the tick.
     making: BTreeMap<u64, u64>,
     /// Waiting for Raft, with the tick.
-    offered: BTreeMap<u64, (Made, u64)>,
-    sending: BTreeMap<u64, Sending>,
+    offered: BTreeMap<u64, (SnapshotMeta, u64)>,
+    sending: BTreeMap<u64, OutgoingSnapshot>,
     /// Peers that wait after failures: until which tick, after how many.
-    waiting: BTreeMap<u64, (u64, u32)>,
-    installing: Option<Installing>,
+    backoff: BTreeMap<u64, (u64, u32)>,
+    installing: Option<IncomingSnapshot>,
     pub(super) over_budget: bool,
     /// What mail may still take while it is slowed, octets.
     credit: u64,
@@ -144,20 +144,20 @@ pub(super) struct Snapshots {
 impl Snapshots {
     /// Raft asked for one for this peer, and none is on its way.
     pub(super) fn wanted(&self, peer: u64) -> bool {
-        let waits = self.waiting.contains_key(&peer) && !self.sending.contains_key(&peer);
+        let waits = self.backoff.contains_key(&peer) && !self.sending.contains_key(&peer);
         waits || self.making.contains_key(&peer) || self.offered.contains_key(&peer)
     }
 
     /// The log keeps what follows this entry: a snapshot under way ends with it, and what comes after must be there when it
     /// has arrived.
-    pub(super) fn holds(&self) -> u64 {
+    pub(super) fn min_outgoing_index(&self) -> u64 {
         let offered = self.offered.values().map(|(made, _)| made.index);
         let sending = self.sending.values().map(|sending| sending.index);
         offered.chain(sending).min().unwrap_or(u64::MAX)
     }
 
     /// The snapshot that is on its way to a peer.
-    pub(super) fn to(&self, peer: u64) -> Option<u64> {
+    pub(super) fn outgoing_id(&self, peer: u64) -> Option<u64> {
         self.sending
             .get(&peer)
             .filter(|sending| !sending.staged)
@@ -167,7 +167,7 @@ impl Snapshots {
 
 impl Group {
     /// A snapshot is being installed: Raft stands between two logs.
-    pub(super) fn installs(&self) -> bool {
+    pub(super) fn is_installing(&self) -> bool {
         self.snapshots.installing.is_some()
     }
 
@@ -180,7 +180,7 @@ impl Group {
                 let sending = self.snapshots.sending.values_mut();
                 sending
                     .filter(|sending| !sending.staged)
-                    .for_each(|sending| sending.octets += octets);
+                    .for_each(|sending| sending.bytes_sent += octets);
             }
             SnapshotInput::Sent { to, id, staged } => self.sent(to, id, staged),
             SnapshotInput::Staged(message) => self.staged(message),
@@ -196,11 +196,11 @@ impl Group {
     pub(super) fn collect_snapshots(&mut self) {
         for to in self.raw.mut_store().take_wanted_snapshots() {
             let known = &self.snapshots;
-            let waits = known.waiting.get(&to).is_some_and(|w| self.ticks < w.0);
+            let waits = known.backoff.get(&to).is_some_and(|w| self.ticks < w.0);
             let busy = known.making.contains_key(&to)
                 || known.offered.contains_key(&to)
-                || known.to(to).is_some();
-            if waits || busy || !self.leads() {
+                || known.outgoing_id(to).is_some();
+            if waits || busy || !self.is_leader() {
                 continue;
             }
             self.snapshots.making.insert(to, self.ticks);
@@ -208,17 +208,17 @@ impl Group {
         }
     }
 
-    fn made(&mut self, to: u64, made: Option<Made>) {
-        let asked = self.snapshots.making.remove(&to).is_some();
+    fn made(&mut self, to: u64, made: Option<SnapshotMeta>) {
+        let requested = self.snapshots.making.remove(&to).is_some();
         let Some(made) = made else {
             self.snapshots
-                .waiting
+                .backoff
                 .entry(to)
                 .or_insert((self.ticks + RETRY_TICKS, 0));
             return;
         };
         let fits = made.index > 0 && made.index + 1 >= self.raw.store().first();
-        if !asked || !fits || !self.leads() {
+        if !requested || !fits || !self.is_leader() {
             return self.act(SnapshotAction::Drop { id: made.id });
         }
         // What is there goes out at Raft's next question, which is an answered heartbeat away.
@@ -237,13 +237,13 @@ impl Group {
                 continue;
             };
             let (id, index) = (made.id, made.index);
-            let sending = Sending {
+            let sending = OutgoingSnapshot {
                 id,
                 index,
                 staged: false,
                 since: self.ticks,
                 begun: self.ticks,
-                octets: 0,
+                bytes_sent: 0,
             };
             self.snapshots.sending.insert(to, sending);
             let message = Box::new(message);
@@ -258,15 +258,15 @@ impl Group {
         };
         if staged {
             (sending.staged, sending.since) = (true, now);
-            self.snapshots.waiting.remove(&to);
+            self.snapshots.backoff.remove(&to);
             self.raw.report_snapshot(to, SnapshotStatus::Finish);
             return;
         }
         self.snapshots.sending.remove(&to);
-        let failures = self.snapshots.waiting.get(&to).map_or(0, |w| w.1);
+        let failures = self.snapshots.backoff.get(&to).map_or(0, |w| w.1);
         let pause = (RETRY_TICKS << failures.min(8)).min(RETRY_TICKS_MAX);
         self.snapshots
-            .waiting
+            .backoff
             .insert(to, (now + pause, failures + 1));
         self.raw.report_snapshot(to, SnapshotStatus::Failure);
     }
@@ -276,7 +276,7 @@ impl Group {
     pub(super) fn snapshot_at(&mut self, peer: u64, matched: u64, given_up: bool) -> Option<u64> {
         if matched + 1 >= self.raw.store().first() {
             // The log has what it lacks after all.
-            self.snapshots.waiting.remove(&peer);
+            self.snapshots.backoff.remove(&peer);
         }
         if let Some((made, _)) = self.snapshots.offered.get(&peer) {
             return Some(made.index.max(matched));
@@ -318,12 +318,18 @@ impl Group {
 
     /// These peers get none from here any more: this replica leads no longer and whoever does makes his own, or they are no
     /// members.
-    pub(super) fn drop_snapshots(&mut self, of: impl Fn(u64) -> bool) {
+    pub(super) fn drop_snapshots(&mut self, matches_peer: impl Fn(u64) -> bool) {
         let known = &mut self.snapshots;
-        known.making.retain(|&peer, _| !of(peer));
-        known.waiting.retain(|&peer, _| !of(peer));
-        let offered: BTreeMap<_, _> = known.offered.extract_if(.., |&peer, _| of(peer)).collect();
-        let sending: BTreeMap<_, _> = known.sending.extract_if(.., |&peer, _| of(peer)).collect();
+        known.making.retain(|&peer, _| !matches_peer(peer));
+        known.backoff.retain(|&peer, _| !matches_peer(peer));
+        let offered: BTreeMap<_, _> = known
+            .offered
+            .extract_if(.., |&peer, _| matches_peer(peer))
+            .collect();
+        let sending: BTreeMap<_, _> = known
+            .sending
+            .extract_if(.., |&peer, _| matches_peer(peer))
+            .collect();
         for &peer in offered.keys() {
             self.raw.mut_store().withdraw(peer);
         }
@@ -335,19 +341,22 @@ impl Group {
     }
 
     /// While a follower installs what it was sent nobody reports progress: mail goes on at half the pace of the sending.
-    pub(super) fn give_credit(&mut self) {
+    pub(super) fn refill_credit(&mut self) {
         let known = &mut self.snapshots;
         let staged = known.sending.values().filter(|sending| sending.staged);
-        if let Some(pace) = staged.map(Sending::pace).min() {
+        if let Some(pace) = staged.map(OutgoingSnapshot::pace).min() {
             known.credit = (known.credit + pace).min(CREDIT_MAX);
         }
     }
 
     /// Beyond the disk's budget, mail must not be faster than the snapshot for which the log waits, until its receiver has
     /// matched the log: what has no credit is refused for now. Settles and grants free space and are always taken.
-    pub(super) fn slow_down(&mut self, proposals: Vec<Proposal>) -> (Vec<Proposal>, Vec<Proposal>) {
+    pub(super) fn throttle_proposals(
+        &mut self,
+        proposals: Vec<Proposal>,
+    ) -> (Vec<Proposal>, Vec<Proposal>) {
         let prs = self.raw.raft.prs();
-        let lacks = |(&peer, sending): (&u64, &Sending)| {
+        let lacks = |(&peer, sending): (&u64, &OutgoingSnapshot)| {
             let matched = prs.get(peer).map_or(0, |progress| progress.matched);
             !sending.staged || matched < sending.index
         };
@@ -371,12 +380,12 @@ impl Group {
             return;
         };
         let (id, index) = (made.id, made.index);
-        if message.to != self.config.peer_id || self.installs() {
+        if message.to != self.config.peer_id || self.is_installing() {
             return self.act(SnapshotAction::Discard { id });
         }
-        self.heard.insert(message.from, self.ticks);
+        self.last_heard.insert(message.from, self.ticks);
         if message.term >= self.raw.raft.term {
-            self.led_at = Some(self.ticks);
+            self.last_leader_contact = Some(self.ticks);
         }
         let _ = self.raw.step(message);
         let taken = self.raw.snap().is_some_and(|snapshot| {
@@ -400,7 +409,7 @@ impl Group {
             (None, Some(installing)) => installing.writes.push(task),
             (Some(snapshot), _) => {
                 let index = snapshot.get_metadata().index;
-                self.snapshots.installing = Some(Installing {
+                self.snapshots.installing = Some(IncomingSnapshot {
                     number,
                     index,
                     installed: false,
@@ -434,7 +443,7 @@ impl Group {
 
     /// The log begins at the snapshot, durably: so it is applied.
     pub(super) fn end_install(&mut self, number: u64) {
-        let ends = |installing: &mut Installing| installing.number <= number;
+        let ends = |installing: &mut IncomingSnapshot| installing.number <= number;
         if let Some(installing) = self.snapshots.installing.take_if(ends) {
             while self
                 .unapplied

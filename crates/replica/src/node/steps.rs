@@ -23,9 +23,9 @@ const CAUGHT_UP_TICKS: u64 = 20;
 const FIT_TICKS: u64 = 100;
 /// Ticks after a transfer that came to nothing before the next one: ten seconds to the preferred leader, when nothing
 /// waits for it, two when this leader is to go.
-const TRANSFER_PAUSE: u64 = 200;
-/// See [`TRANSFER_PAUSE`].
-const LEAVE_PAUSE: u64 = 40;
+const TRANSFER_RETRY_TICKS: u64 = 200;
+/// See [`TRANSFER_RETRY_TICKS`].
+const OUTGOING_LEADER_RETRY_TICKS: u64 = 40;
 
 /// Who a group's members shall be. It comes from the control group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,7 +40,7 @@ pub struct Plan {
 
 /// What a group knows of its way.
 #[derive(Debug, Default)]
-pub(super) struct Steps {
+pub(super) struct MembershipReconciler {
     plan: Option<Plan>,
     /// Learners that have what is committed, and since which tick.
     caught_up: BTreeMap<u64, u64>,
@@ -54,7 +54,7 @@ pub(super) struct Steps {
 
 /// One step.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum MembershipStep {
     LeaveJoint,
     AddLearner(u64),
     Drop(u64),
@@ -67,7 +67,7 @@ pub(super) enum Step {
 }
 
 /// What a leader sees of its replicas.
-pub(super) struct Sight<'a> {
+pub(super) struct PeerView<'a> {
     pub(super) own: u64,
     /// Learners that may be promoted.
     pub(super) ready: &'a dyn Fn(u64) -> bool,
@@ -79,31 +79,31 @@ pub(super) struct Sight<'a> {
 pub(super) fn next_step(
     members: &Membership,
     plan: Option<&Plan>,
-    sight: &Sight<'_>,
-) -> Option<Step> {
-    let Sight { own, ready, alive } = *sight;
-    let heir = |wanted: &dyn Fn(u64) -> bool| {
+    sight: &PeerView<'_>,
+) -> Option<MembershipStep> {
+    let PeerView { own, ready, alive } = *sight;
+    let successor = |wanted: &dyn Fn(u64) -> bool| {
         let voters = members.voters.iter().copied();
-        let mut heirs = voters.filter(|peer| *peer != own && wanted(*peer) && alive(*peer));
+        let mut successors = voters.filter(|peer| *peer != own && wanted(*peer) && alive(*peer));
         let preferred = plan.map_or(0, |plan| plan.leader);
-        heirs
+        successors
             .clone()
             .find(|peer| *peer == preferred)
-            .or_else(|| heirs.next())
+            .or_else(|| successors.next())
     };
     if !members.voters.contains(&own)
-        && let Some(heir) = heir(&|_| true)
+        && let Some(successor) = successor(&|_| true)
     {
-        return Some(Step::Lead(heir));
+        return Some(MembershipStep::Lead(successor));
     }
     if !members.voters_outgoing.is_empty() {
-        return Some(Step::LeaveJoint);
+        return Some(MembershipStep::LeaveJoint);
     }
     let plan = plan?;
     let wanted = |peer: &u64| plan.voters.contains(peer);
     let mut learners = members.learners.iter().copied();
     if let Some(learner) = learners.find(|learner| !wanted(learner) && *learner != own) {
-        return Some(Step::Drop(learner));
+        return Some(MembershipStep::Drop(learner));
     }
     let missing = plan.voters.iter().copied();
     let missing: Vec<u64> = missing
@@ -113,7 +113,7 @@ pub(super) fn next_step(
         .iter()
         .find(|peer| !members.learners.contains(*peer))
     {
-        return Some(Step::AddLearner(*new));
+        return Some(MembershipStep::AddLearner(*new));
     }
     let surplus = members.voters.iter().copied();
     let surplus: Vec<u64> = surplus.filter(|peer| !wanted(peer)).collect();
@@ -128,15 +128,15 @@ pub(super) fn next_step(
     }
     if !surplus.contains(&own) {
         let (promote, demote) = (missing, surplus);
-        return Some(Step::Swap { promote, demote });
+        return Some(MembershipStep::Swap { promote, demote });
     }
-    if let Some(heir) = heir(&|peer| plan.voters.contains(&peer)) {
-        return Some(Step::Lead(heir));
+    if let Some(successor) = successor(&|peer| plan.voters.contains(&peer)) {
+        return Some(MembershipStep::Lead(successor));
     }
     // Nobody stays (one copy that moves), or nobody of those that stay answers: the new ones must vote before one of them can
     // lead.
     let demote = Vec::new();
-    (!missing.is_empty()).then_some(Step::Swap {
+    (!missing.is_empty()).then_some(MembershipStep::Swap {
         promote: missing,
         demote,
     })
@@ -153,20 +153,22 @@ impl Group {
     }
 
     /// A new leader has seen nothing yet.
-    pub(super) fn begin_steps(&mut self) {
+    pub(super) fn reset_reconciler(&mut self) {
         self.steps.caught_up.clear();
         self.steps.fit_since = None;
         self.steps.next_transfer = 0;
     }
 
     /// Takes the next step when it is time for one. Called at each tick.
-    pub(super) fn take_step(&mut self) {
+    pub(super) fn reconcile_membership(&mut self) {
         let raft = &self.raw.raft;
-        if !self.leads() || raft.lead_transferee.is_some() || !self.ticks.is_multiple_of(STEP_TICKS)
+        if !self.is_leader()
+            || raft.lead_transferee.is_some()
+            || !self.ticks.is_multiple_of(STEP_TICKS)
         {
             return;
         }
-        self.look_at_learners();
+        self.update_caught_up_learners();
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
         // What an earlier leader began must be known to be over: the entries before this term count only with one of it.
@@ -177,16 +179,16 @@ impl Group {
         let step = next_step(
             &self.members,
             self.steps.plan.as_ref(),
-            &Sight {
+            &PeerView {
                 own: self.config.peer_id,
                 ready: &|peer| self.is_ready(peer),
                 alive: &|peer| self.is_alive(peer),
             },
         );
         match step {
-            Some(Step::Lead(to)) => {
+            Some(MembershipStep::Lead(to)) => {
                 if self.ticks >= self.steps.next_transfer {
-                    self.steps.next_transfer = self.ticks + LEAVE_PAUSE;
+                    self.steps.next_transfer = self.ticks + OUTGOING_LEADER_RETRY_TICKS;
                     self.transfer_leader(Some(to));
                 }
             }
@@ -195,7 +197,7 @@ impl Group {
         }
     }
 
-    fn propose_step(&mut self, step: &Step) {
+    fn propose_step(&mut self, step: &MembershipStep) {
         let single = |kind: ConfChangeType, peer: u64| {
             let mut change = ConfChangeSingle::default();
             change.set_change_type(kind);
@@ -205,24 +207,24 @@ impl Group {
         let mut change = ConfChangeV2::default();
         let term = self.raw.raft.term;
         match step {
-            Step::LeaveJoint
+            MembershipStep::LeaveJoint
                 if self.planted(Mutation::StayJoint) && self.steps.swapped_in != term =>
             {
                 return;
             }
             // An empty change leaves.
-            Step::LeaveJoint | Step::Lead(_) => {}
-            Step::AddLearner(peer) => {
+            MembershipStep::LeaveJoint | MembershipStep::Lead(_) => {}
+            MembershipStep::AddLearner(peer) => {
                 change
                     .mut_changes()
                     .push(single(ConfChangeType::AddLearnerNode, *peer));
             }
-            Step::Drop(peer) => {
+            MembershipStep::Drop(peer) => {
                 change
                     .mut_changes()
                     .push(single(ConfChangeType::RemoveNode, *peer));
             }
-            Step::Swap { promote, demote } => {
+            MembershipStep::Swap { promote, demote } => {
                 self.steps.swapped_in = term;
                 let first = self.planted(Mutation::RemoveFirst) && !demote.is_empty();
                 let promote = if first { &[][..] } else { promote };
@@ -243,7 +245,7 @@ impl Group {
         }
     }
 
-    fn look_at_learners(&mut self) {
+    fn update_caught_up_learners(&mut self) {
         let raft = &self.raw.raft;
         let caught_up: BTreeMap<u64, u64> = self
             .members
@@ -251,7 +253,7 @@ impl Group {
             .iter()
             .filter(|learner| {
                 let progress = raft.prs().get(**learner);
-                progress.is_some_and(|progress| self.keeps_up(progress) && progress.matched > 0)
+                progress.is_some_and(|progress| self.is_caught_up(progress) && progress.matched > 0)
             })
             .map(|learner| {
                 let since = self.steps.caught_up.get(learner);
@@ -262,7 +264,7 @@ impl Group {
     }
 
     /// Whether a replica has, or nearly has, what is committed.
-    fn keeps_up(&self, progress: &raft::Progress) -> bool {
+    fn is_caught_up(&self, progress: &raft::Progress) -> bool {
         let log = &self.raw.raft.raft_log;
         match progress.state {
             ProgressState::Replicate => {
@@ -283,7 +285,7 @@ impl Group {
 
     /// Heard of within an election timeout, or this replica.
     pub(super) fn is_alive(&self, peer: u64) -> bool {
-        let heard = self.heard.get(&peer).copied().unwrap_or(0);
+        let heard = self.last_heard.get(&peer).copied().unwrap_or(0);
         peer == self.config.peer_id
             || self.ticks.saturating_sub(heard) <= self.config.election_ticks.end as u64
     }
@@ -292,19 +294,19 @@ impl Group {
     fn prefer_leader(&mut self) {
         let own = self.config.peer_id;
         let preferred = self.steps.plan.as_ref().map_or(0, |plan| plan.leader);
-        let keeps_up = |progress| self.keeps_up(progress);
+        let is_caught_up = |progress| self.is_caught_up(progress);
         let fit = preferred != own
             && self.members.voters.contains(&preferred)
             && self.is_alive(preferred)
             && !self.full.contains(&preferred)
-            && self.raw.raft.prs().get(preferred).is_some_and(keeps_up);
+            && self.raw.raft.prs().get(preferred).is_some_and(is_caught_up);
         if !fit {
             self.steps.fit_since = None;
             return;
         }
         let since = *self.steps.fit_since.get_or_insert(self.ticks);
         if self.ticks - since >= FIT_TICKS && self.ticks >= self.steps.next_transfer {
-            self.steps.next_transfer = self.ticks + TRANSFER_PAUSE;
+            self.steps.next_transfer = self.ticks + TRANSFER_RETRY_TICKS;
             self.transfer_leader(Some(preferred));
         }
     }

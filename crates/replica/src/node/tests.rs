@@ -34,42 +34,42 @@ pub(super) fn group(config: GroupConfig, cache_bytes: usize) -> Group {
     Group::new(config, log, HardState::default(), 0).expect("an empty disk is a good start")
 }
 
-pub(super) fn proposal(ticket: u64, octets: usize) -> Proposal {
+pub(super) fn proposal(ticket: u64, size: usize) -> Proposal {
     Proposal {
         ticket,
         context: Bytes::from_static(b"command"),
-        data: Bytes::from(vec![b'x'; octets]),
+        data: Bytes::from(vec![b'x'; size]),
         ack: Ack::Commit,
         urgent: false,
     }
 }
 
 /// Groups in one room: every message arrives, every write is durable at once, unless a disk hangs.
-pub(super) struct Room {
+pub(super) struct TestCluster {
     pub(super) groups: Vec<Group>,
     /// Neither hears nor says anything any more, and its clock stands.
     pub(super) dead: Option<usize>,
     hung: Option<usize>,
-    deaf: Option<usize>,
+    dropping_inbound: Option<usize>,
     events: Vec<(usize, Action)>,
     /// Who wrote entries, and whether they were urgent.
     written: Vec<(usize, bool)>,
 }
 
-impl Room {
-    pub(super) fn new(groups: Vec<Group>) -> Room {
-        Room {
+impl TestCluster {
+    pub(super) fn new(groups: Vec<Group>) -> TestCluster {
+        TestCluster {
             groups,
             dead: None,
             hung: None,
-            deaf: None,
+            dropping_inbound: None,
             events: Vec::new(),
             written: Vec::new(),
         }
     }
 
-    fn of_three() -> Room {
-        Room::new(
+    fn of_three() -> TestCluster {
+        TestCluster::new(
             (1..=3)
                 .map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20))
                 .collect(),
@@ -78,7 +78,7 @@ impl Room {
 
     pub(super) fn handle(&mut self, k: usize, input: Input) {
         self.groups[k].handle(input);
-        self.settle();
+        self.run_until_idle();
     }
 
     pub(super) fn tick(&mut self, times: usize) {
@@ -88,11 +88,11 @@ impl Room {
                     group.handle(Input::Tick);
                 }
             }
-            self.settle();
+            self.run_until_idle();
         }
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             let actions: Vec<_> = (0..self.groups.len())
                 .flat_map(|k| {
@@ -117,7 +117,7 @@ impl Room {
                 for message in messages {
                     let to = message.to as usize - 1;
                     let cut = self.dead == Some(to) || self.dead == Some(k);
-                    if !cut && self.deaf != Some(to) && to < self.groups.len() {
+                    if !cut && self.dropping_inbound != Some(to) && to < self.groups.len() {
                         self.groups[to].handle(Input::Step(message));
                     }
                 }
@@ -159,8 +159,8 @@ impl Room {
 }
 
 #[test]
-fn three_elect_one_and_answer_a_proposal() {
-    let mut room = Room::of_three();
+fn three_replicas_elect_leader_and_commit() {
+    let mut room = TestCluster::of_three();
     room.tick(12);
     assert_eq!(room.leader(), Some(0));
     room.handle(0, Input::Propose(vec![proposal(7, 10)]));
@@ -172,17 +172,17 @@ fn three_elect_one_and_answer_a_proposal() {
 
 #[test]
 fn a_follower_refuses_and_names_the_leader() {
-    let mut room = Room::of_three();
+    let mut room = TestCluster::of_three();
     room.tick(12);
     room.handle(1, Input::Propose(vec![proposal(1, 0)]));
-    let why = Refusal::NotLeader { leader: Some(1) };
-    let refused = |event: &(usize, Action)| matches!(event.1, Action::Refused { ticket: 1, why: w } if w == why);
+    let why = ProposalRejection::NotLeader { leader: Some(1) };
+    let refused = |event: &(usize, Action)| matches!(event.1, Action::Refused { ticket: 1, reason: w } if w == why);
     assert!(room.events.iter().any(refused));
 }
 
 #[test]
-fn nobody_proposes_or_campaigns_for_us_over_the_network() {
-    let mut room = Room::of_three();
+fn local_message_types_from_network_are_ignored() {
+    let mut room = TestCluster::of_three();
     room.tick(12);
     let last = room.groups[0].status().last;
     for kind in [
@@ -207,8 +207,8 @@ fn nobody_proposes_or_campaigns_for_us_over_the_network() {
 }
 
 #[test]
-fn a_heartbeat_that_knows_more_than_our_log_stops_the_replica() {
-    let mut room = Room::of_three();
+fn heartbeat_commit_beyond_log_aborts_replica() {
+    let mut room = TestCluster::of_three();
     room.tick(12);
     let mut heartbeat = Message {
         from: 1,
@@ -232,7 +232,7 @@ fn a_heartbeat_that_knows_more_than_our_log_stops_the_replica() {
 
 #[test]
 fn a_leader_with_a_hung_disk_hands_over_and_stops_in_the_end() {
-    let mut room = Room::of_three();
+    let mut room = TestCluster::of_three();
     room.tick(12);
     room.hung = Some(0);
     room.handle(0, Input::Propose(vec![proposal(1, 10)]));
@@ -277,7 +277,8 @@ fn proposals_wait_while_too_much_is_unapplied() {
                         });
                     }
                     Action::Refused {
-                        why: Refusal::Busy, ..
+                        reason: ProposalRejection::Busy,
+                        ..
                     } => refused += 1,
                     _ => {}
                 }
@@ -298,10 +299,10 @@ fn proposals_wait_while_too_much_is_unapplied() {
 }
 
 #[test]
-fn the_log_waits_for_the_slowest_and_gives_it_up_when_the_disk_needs_room() {
-    let mut room = Room::of_three();
+fn truncation_waits_for_follower_until_over_budget() {
+    let mut room = TestCluster::of_three();
     room.tick(12);
-    room.deaf = Some(2);
+    room.dropping_inbound = Some(2);
     for ticket in 0..10 {
         room.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
     }
@@ -339,18 +340,18 @@ fn the_log_waits_for_the_slowest_and_gives_it_up_when_the_disk_needs_room() {
 
 #[test]
 fn a_lagging_follower_is_served_from_the_disk_when_the_cache_is_small() {
-    let mut room = Room::new(
+    let mut room = TestCluster::new(
         (1..=3)
             .map(|peer| group(config(peer, &[1, 2, 3]), 0))
             .collect(),
     );
     room.tick(12);
-    room.deaf = Some(2);
+    room.dropping_inbound = Some(2);
     for ticket in 0..10 {
         room.handle(0, Input::Propose(vec![proposal(ticket, 100)]));
     }
     assert!(room.groups[0].cached(5).is_none(), "the budget is nothing");
-    room.deaf = None;
+    room.dropping_inbound = None;
     for _ in 0..20 {
         room.tick(1);
         let fetches: Vec<_> = room
@@ -400,7 +401,7 @@ fn a_log_that_ends_before_what_is_applied_does_not_start() {
 }
 
 #[test]
-fn a_long_unapplied_log_is_searched_for_conf_changes_without_its_octets() {
+fn conf_change_scan_omits_entry_data() {
     use raft::{GetEntriesContext, Storage};
     let mut log = GroupLog::new(CacheBudget::new(1 << 20));
     let entries: Vec<_> = (1..=100)
@@ -436,20 +437,20 @@ fn a_location_that_comes_late_for_a_replaced_entry_is_forgotten() {
     let mut log = GroupLog::new(CacheBudget::new(1 << 20));
     log.truncate_and_append(1, &[entry(1, 1), entry(2, 1)]);
     log.truncate_and_append(2, &[entry(2, 2)]);
-    log.located(1, &[(1, place(10)), (2, place(10))]);
+    log.set_locations(1, &[(1, place(10)), (2, place(10))]);
     assert_eq!(log.location(1), Some(place(10)));
     assert_eq!(
         log.location(2),
         None,
         "the write that replaced it is not durable yet"
     );
-    log.located(2, &[(2, place(20))]);
+    log.set_locations(2, &[(2, place(20))]);
     assert_eq!(log.location(2), Some(place(20)));
 }
 
 #[test]
-fn a_late_rejection_does_not_send_a_follower_back_before_what_it_acknowledged() {
-    let mut room = Room::of_three();
+fn late_rejection_keeps_next_index_above_match() {
+    let mut room = TestCluster::of_three();
     room.tick(12);
     room.handle(0, Input::Propose(vec![proposal(1, 10)]));
     let leader = &mut room.groups[0];

@@ -6,9 +6,9 @@ mod staging;
 mod tests;
 mod verify;
 
-pub use record::{Checker, Damage, Encoder, Record};
-pub use staging::{Staged, Staging};
-pub use verify::{Places, VerifyError};
+pub use record::{Encoder, Record, SnapshotCorruption, SnapshotDecoder};
+pub use staging::{StagedSnapshot, Staging};
+pub use verify::{SnapshotIndex, VerifyError};
 
 /// Octets of records in one chunk on the wire, about; a body more at the most.
 pub const CHUNK_BYTES: usize = 1 << 20;

@@ -51,7 +51,7 @@ pub enum Record {
 
 /// What is wrong with a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Damage {
+pub enum SnapshotCorruption {
     /// A record is not what was sent.
     #[error("record {at} fails its checksum")]
     Checksum {
@@ -72,7 +72,7 @@ pub enum Damage {
     },
     /// Records are missing, doubled or of another snapshot.
     #[error("its end does not fit its {at} records, or another snapshot's")]
-    Mixed {
+    EndMismatch {
         /// Records before the end.
         at: u64,
     },
@@ -154,7 +154,7 @@ impl Encoder {
 }
 
 /// Reads records and checks them.
-pub struct Checker {
+pub struct SnapshotDecoder {
     id: u64,
     root: Xxh3,
     rows: u64,
@@ -162,10 +162,10 @@ pub struct Checker {
     ended: bool,
 }
 
-impl Checker {
+impl SnapshotDecoder {
     /// Of the snapshot with this id.
-    pub fn new(id: u64) -> Checker {
-        Checker {
+    pub fn new(id: u64) -> SnapshotDecoder {
+        SnapshotDecoder {
             id,
             root: Xxh3::new(),
             rows: 0,
@@ -183,23 +183,23 @@ impl Checker {
     ///
     /// # Errors
     /// It is longer than any record.
-    pub fn payload_len(&self, header: &[u8; HEADER]) -> Result<usize, Damage> {
+    pub fn payload_len(&self, header: &[u8; HEADER]) -> Result<usize, SnapshotCorruption> {
         let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
         match length <= PAYLOAD_MAX && !self.ended {
             true => Ok(length),
-            false => Err(Damage::Malformed { at: self.at() }),
+            false => Err(SnapshotCorruption::Malformed { at: self.at() }),
         }
     }
 
     /// The next record of a chunk of whole ones; `None` at the chunk's end.
     ///
     /// # Errors
-    /// [`Damage`]: nothing of this snapshot may be used.
-    pub fn next(&mut self, chunk: &mut Bytes) -> Result<Option<Record>, Damage> {
+    /// [`SnapshotCorruption`]: nothing of this snapshot may be used.
+    pub fn next(&mut self, chunk: &mut Bytes) -> Result<Option<Record>, SnapshotCorruption> {
         if chunk.is_empty() {
             return Ok(None);
         }
-        let short = Damage::Short { at: self.at() };
+        let short = SnapshotCorruption::Short { at: self.at() };
         let Some(header) = chunk.first_chunk::<HEADER>().copied() else {
             return Err(short);
         };
@@ -215,14 +215,19 @@ impl Checker {
     /// A record whose header and payload were read.
     ///
     /// # Errors
-    /// [`Damage`].
-    pub fn record(&mut self, header: &[u8; HEADER], payload: Bytes) -> Result<Record, Damage> {
+    /// [`SnapshotCorruption`].
+    pub fn record(
+        &mut self,
+        header: &[u8; HEADER],
+        payload: Bytes,
+    ) -> Result<Record, SnapshotCorruption> {
         let at = self.at();
         let sum = (&header[5..]).get_u128_le();
         if checksum(header[0], &payload) != sum {
-            return Err(Damage::Checksum { at });
+            return Err(SnapshotCorruption::Checksum { at });
         }
-        let record = parse(header[0], payload.clone()).ok_or(Damage::Malformed { at })?;
+        let record =
+            parse(header[0], payload.clone()).ok_or(SnapshotCorruption::Malformed { at })?;
         match &record {
             Record::Row { .. } => self.rows += 1,
             Record::Body { .. } => self.bodies += 1,
@@ -232,15 +237,15 @@ impl Checker {
         Ok(record)
     }
 
-    fn check_end(&mut self, mut payload: Bytes, at: u64) -> Result<(), Damage> {
-        let said = [
+    fn check_end(&mut self, mut payload: Bytes, at: u64) -> Result<(), SnapshotCorruption> {
+        let claimed = [
             payload.get_u64_le(),
             payload.get_u64_le(),
             payload.get_u64_le(),
         ];
         let root = payload.get_u128_le();
-        if said != [self.id, self.rows, self.bodies] || root != self.root.digest128() {
-            return Err(Damage::Mixed { at });
+        if claimed != [self.id, self.rows, self.bodies] || root != self.root.digest128() {
+            return Err(SnapshotCorruption::EndMismatch { at });
         }
         self.ended = true;
         Ok(())
@@ -249,11 +254,11 @@ impl Checker {
     /// All of it has come.
     ///
     /// # Errors
-    /// [`Damage::Short`].
-    pub fn finish(&self) -> Result<(), Damage> {
+    /// [`SnapshotCorruption::Short`].
+    pub fn finish(&self) -> Result<(), SnapshotCorruption> {
         match self.ended {
             true => Ok(()),
-            false => Err(Damage::Short { at: self.at() }),
+            false => Err(SnapshotCorruption::Short { at: self.at() }),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::record::HEADER;
-use super::{Checker, Damage, Record};
+use super::{Record, SnapshotCorruption, SnapshotDecoder};
 
 /// Octets after which what is staged is flushed: one flush of everything at the end would hold up everybody's mail.
 const SYNC_BYTES: u64 = 16 << 20;
@@ -21,13 +21,13 @@ pub struct Staging {
 
 /// A snapshot that is being written, or is complete.
 #[derive(Debug)]
-pub struct Staged {
+pub struct StagedSnapshot {
     /// The file.
     pub path: PathBuf,
     file: File,
     unsynced: u64,
     /// Octets so far.
-    pub octets: u64,
+    pub bytes_written: u64,
 }
 
 impl Staging {
@@ -53,17 +53,17 @@ impl Staging {
     ///
     /// # Errors
     /// The file system's.
-    pub fn begin(&self, group: u32, id: u64) -> io::Result<Staged> {
+    pub fn begin(&self, group: u32, id: u64) -> io::Result<StagedSnapshot> {
         let dir = self.dir.join(group.to_string());
         self.remove_group(group)?;
         fs::create_dir_all(&dir)?;
         let path = dir.join(format!("{id:016x}"));
         let file = File::options().write(true).create_new(true).open(&path)?;
-        Ok(Staged {
+        Ok(StagedSnapshot {
             path,
             file,
             unsynced: 0,
-            octets: 0,
+            bytes_written: 0,
         })
     }
 
@@ -81,17 +81,18 @@ impl Staging {
     /// Reads a complete snapshot again, record by record, and checks it again: the disk had it in between.
     ///
     /// # Errors
-    /// The file system's; [`io::ErrorKind::InvalidData`] with a [`Damage`]; or `take`'s.
+    /// The file system's; [`io::ErrorKind::InvalidData`] with a [`SnapshotCorruption`]; or `take`'s.
     pub fn read<E: From<io::Error>>(
         &self,
         group: u32,
         id: u64,
         mut take: impl FnMut(Record) -> Result<(), E>,
     ) -> Result<(), E> {
-        let damaged = |damage: Damage| io::Error::new(io::ErrorKind::InvalidData, damage);
+        let damaged =
+            |damage: SnapshotCorruption| io::Error::new(io::ErrorKind::InvalidData, damage);
         let path = self.dir.join(group.to_string()).join(format!("{id:016x}"));
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
-        let mut checker = Checker::new(id);
+        let mut checker = SnapshotDecoder::new(id);
         loop {
             let mut header = [0; HEADER];
             match file.read_exact(&mut header) {
@@ -107,15 +108,15 @@ impl Staging {
     }
 }
 
-impl Staged {
+impl StagedSnapshot {
     /// Adds octets.
     ///
     /// # Errors
     /// The file system's: remove it then.
-    pub fn write(&mut self, octets: &[u8]) -> io::Result<()> {
-        self.file.write_all(octets)?;
-        self.octets += octets.len() as u64;
-        self.unsynced += octets.len() as u64;
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all(bytes)?;
+        self.bytes_written += bytes.len() as u64;
+        self.unsynced += bytes.len() as u64;
         if self.unsynced >= SYNC_BYTES {
             self.unsynced = 0;
             self.file.sync_data()?;

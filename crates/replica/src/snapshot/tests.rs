@@ -40,9 +40,9 @@ fn encode(id: u64, records: &[Record]) -> Vec<u8> {
 }
 
 /// What a receiver makes of it.
-fn check(id: u64, octets: Vec<u8>) -> Result<Vec<Record>, Damage> {
+fn check(id: u64, octets: Vec<u8>) -> Result<Vec<Record>, SnapshotCorruption> {
     let mut chunk = Bytes::from(octets);
-    let mut checker = Checker::new(id);
+    let mut checker = SnapshotDecoder::new(id);
     let mut out = Vec::new();
     while let Some(record) = checker.next(&mut chunk)? {
         out.push(record);
@@ -54,7 +54,7 @@ fn check(id: u64, octets: Vec<u8>) -> Result<Vec<Record>, Damage> {
 
 proptest! {
     #[test]
-    fn what_is_sent_arrives(id: u64, records in records()) {
+    fn records_round_trip(id: u64, records in records()) {
         prop_assert_eq!(check(id, encode(id, &records)), Ok(records));
     }
 
@@ -67,7 +67,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_anywhere_is_noticed(records in records(), at: prop::sample::Index) {
+    fn truncation_is_detected(records in records(), at: prop::sample::Index) {
         let mut octets = encode(7, &records);
         octets.truncate(at.index(octets.len()));
         prop_assert!(check(7, octets).is_err());
@@ -84,17 +84,20 @@ fn the_end_of_another_snapshot_does_not_fit() {
     let (one, two) = ([row(b"a"), row(b"b")], [row(b"b"), row(b"a")]);
     assert!(matches!(
         check(8, encode(7, &one)),
-        Err(Damage::Mixed { .. })
+        Err(SnapshotCorruption::EndMismatch { .. })
     ));
     // The same records in another order, with the end of the first.
     let (first, second) = (encode(7, &one), encode(7, &two));
     let end = first.len() - record::HEADER - 40;
     let mixed = [&second[..end], &first[end..]].concat();
-    assert!(matches!(check(7, mixed), Err(Damage::Mixed { .. })));
+    assert!(matches!(
+        check(7, mixed),
+        Err(SnapshotCorruption::EndMismatch { .. })
+    ));
 }
 
 #[test]
-fn what_is_staged_is_read_back_and_its_damage_noticed() -> io::Result<()> {
+fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let staging = Staging::new(dir.path());
     let row = Record::Row {
@@ -131,13 +134,13 @@ fn what_is_staged_is_read_back_and_its_damage_noticed() -> io::Result<()> {
 }
 
 /// A snapshot of messages, each with its extents; what `places` knows of it, and its file.
-fn messages(dir: &std::path::Path, sent: &[Record]) -> Places {
+fn messages(dir: &std::path::Path, sent: &[Record]) -> SnapshotIndex {
     let staging = Staging::new(dir);
     let mut staged = staging.begin(1, 7).expect("a file");
     let mut chunk = Bytes::from(encode(7, sent));
     let whole = chunk.len();
     staged.write(&chunk).expect("written");
-    let (mut checker, mut places) = (Checker::new(7), Places::default());
+    let (mut checker, mut places) = (SnapshotDecoder::new(7), SnapshotIndex::default());
     while let Some(record) = checker.next(&mut chunk).expect("every checksum is right") {
         places.add(&record, (whole - chunk.len()) as u64);
     }
@@ -148,7 +151,7 @@ fn messages(dir: &std::path::Path, sent: &[Record]) -> Places {
 /// A body rots where the checksum of the snapshot is still to be taken: all checksums are right, and it is not what the edge
 /// took.
 #[test]
-fn bodies_that_are_not_what_their_edges_took_are_refused_before_anything_is_installed() {
+fn bodies_with_wrong_digest_are_rejected_before_install() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("snap-in/1/0000000000000007");
     let body = |index: u64| Bytes::from(vec![index as u8; 700_000]);
@@ -170,7 +173,7 @@ fn bodies_that_are_not_what_their_edges_took_are_refused_before_anything_is_inst
                 .slice(*from as usize..(from + len) as usize)
                 .to_vec()
         });
-        let digest = mail::Digest::of(&whole.collect::<Vec<u8>>());
+        let digest = mail::Digest::compute(&whole.collect::<Vec<u8>>());
         let (key, value) = crate::state::message_row(at as u128, digest, extents[at]);
         Record::Row {
             table: crate::state::MESSAGES,

@@ -19,14 +19,14 @@ const STRIDE: u64 = 1 << 20;
 
 /// Where things lie in a snapshot that comes in.
 #[derive(Debug, Default)]
-pub struct Places {
+pub struct SnapshotIndex {
     /// From the first row of a message to the end of the last.
     messages: Option<(u64, u64)>,
     /// Entry and offset of some bodies, rising.
     bodies: Vec<(u64, u64)>,
     last: Option<u64>,
     end: u64,
-    disorder: bool,
+    out_of_order: bool,
 }
 
 /// Why a snapshot's bodies are not believed.
@@ -61,7 +61,7 @@ pub enum VerifyError {
     },
 }
 
-impl Places {
+impl SnapshotIndex {
     /// The next record, which ends at this offset.
     pub fn add(&mut self, record: &Record, end: u64) {
         let begin = std::mem::replace(&mut self.end, end);
@@ -73,7 +73,7 @@ impl Places {
                 self.messages = Some((first, end));
             }
             Record::Body { index, .. } => {
-                self.disorder |= self.last.is_some_and(|last| *index <= last);
+                self.out_of_order |= self.last.is_some_and(|last| *index <= last);
                 self.last = Some(*index);
                 let due = |(_, at): &(u64, u64)| begin - at >= STRIDE;
                 if self.bodies.last().is_none_or(due) {
@@ -87,9 +87,9 @@ impl Places {
     /// Compares every message of the staged file at `path`, whose records were checked as they came.
     ///
     /// # Errors
-    /// [`VerifyError`]: nothing of this snapshot may be used, or `must_end` said that there is no time for it.
-    pub fn verify(&self, path: &Path, must_end: impl Fn() -> bool) -> Result<(), VerifyError> {
-        if self.disorder {
+    /// [`VerifyError`]: nothing of this snapshot may be used, or `is_cancelled` said that there is no time for it.
+    pub fn verify(&self, path: &Path, is_cancelled: impl Fn() -> bool) -> Result<(), VerifyError> {
+        if self.out_of_order {
             return Err(VerifyError::Malformed("its bodies are not in order"));
         }
         let Some((from, to)) = self.messages else {
@@ -103,7 +103,7 @@ impl Places {
             held: Vec::new(),
         };
         while rows.at < to {
-            if must_end() {
+            if is_cancelled() {
                 return Err(VerifyError::Ends);
             }
             let Record::Row { table, key, value } = rows.next()? else {
@@ -112,11 +112,11 @@ impl Places {
             if table != MESSAGES {
                 continue;
             }
-            let expected_digests = ExpectedDigest::of_row(&key, &value);
+            let expected_digests = ExpectedDigest::from_row(&key, &value);
             let expected_digests =
                 expected_digests.ok_or(VerifyError::Malformed("a message's row cannot be read"))?;
             let message = expected_digests.message;
-            let holds = expected_digests.holds(|index| {
+            let holds = expected_digests.verify(|index| {
                 let body = bodies.get(index)?;
                 body.ok_or(VerifyError::Missing { message, index })
             })?;
@@ -165,7 +165,7 @@ impl Reader {
 
 /// Bodies by entry, a stretch of them at a time.
 struct Bodies<'a> {
-    places: &'a Places,
+    places: &'a SnapshotIndex,
     file: Reader,
     stretch: usize,
     held: Vec<(u64, Bytes)>,

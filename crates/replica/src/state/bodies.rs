@@ -11,7 +11,7 @@ use super::table::OverlayTable;
 
 /// What a segment holds that is referred to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct SegmentLive {
+pub struct SegmentLiveData {
     /// Octets of the data of these entries: of reports that came in one entry, all as long as one lives, because the
     /// entry is copied whole.
     pub bytes: u64,
@@ -19,20 +19,20 @@ pub struct SegmentLive {
     pub count: u64,
 }
 
-impl SegmentLive {
+impl SegmentLiveData {
     fn is_empty(&self) -> bool {
-        *self == SegmentLive::default()
+        *self == SegmentLiveData::default()
     }
 }
 
-impl Row for SegmentLive {
+impl Row for SegmentLiveData {
     fn write(&self, out: &mut Vec<u8>) {
         put_number(out, self.bytes);
         put_number(out, self.count);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<SegmentLive> {
-        Some(SegmentLive {
+    fn read(from: &mut Reader<'_>) -> Option<SegmentLiveData> {
+        Some(SegmentLiveData {
             bytes: from.number()?,
             count: from.number()?,
         })
@@ -41,7 +41,7 @@ impl Row for SegmentLive {
 
 /// An entry whose data is still referred to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Kept {
+pub(super) struct LiveBody {
     pub(super) location: Location,
     /// Live extents: the reports of one Settle are several.
     pub(super) extents: u32,
@@ -49,7 +49,7 @@ pub(super) struct Kept {
     pub(super) bytes: u64,
 }
 
-impl Row for Kept {
+impl Row for LiveBody {
     fn write(&self, out: &mut Vec<u8>) {
         let Location {
             segment,
@@ -64,17 +64,17 @@ impl Row for Kept {
         put_number(out, self.bytes);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Kept> {
+    fn read(from: &mut Reader<'_>) -> Option<LiveBody> {
         let segment = from.number()?;
         let location = Location {
             segment,
-            offset: from.small()?,
-            context_len: from.small()?,
-            data_len: from.small()?,
+            offset: from.number_u32()?,
+            context_len: from.number_u32()?,
+            data_len: from.number_u32()?,
         };
-        Some(Kept {
+        Some(LiveBody {
             location,
-            extents: from.small()?,
+            extents: from.number_u32()?,
             bytes: from.number()?,
         })
     }
@@ -82,16 +82,16 @@ impl Row for Kept {
 
 /// The tables `loc` and `seg` of one group.
 pub(super) struct Bodies {
-    pub(super) kept: OverlayTable<u64, Kept>,
+    pub(super) kept: OverlayTable<u64, LiveBody>,
     /// One a segment of the log that holds something: a few hundred at the most for a full disk.
-    pub(super) segments: BTreeMap<u64, SegmentLive>,
+    pub(super) segments: BTreeMap<u64, SegmentLiveData>,
     changed: BTreeSet<u64>,
 }
 
 impl Bodies {
     pub(super) fn new(
-        kept: OverlayTable<u64, Kept>,
-        segments: BTreeMap<u64, SegmentLive>,
+        kept: OverlayTable<u64, LiveBody>,
+        segments: BTreeMap<u64, SegmentLiveData>,
     ) -> Bodies {
         Bodies {
             kept,
@@ -101,7 +101,7 @@ impl Bodies {
     }
 
     /// The segments whose counts changed since the last call; `None`: nothing is needed of it any more.
-    pub(super) fn take_changed(&mut self) -> Vec<(u64, Option<SegmentLive>)> {
+    pub(super) fn take_changed(&mut self) -> Vec<(u64, Option<SegmentLiveData>)> {
         let changed = std::mem::take(&mut self.changed);
         changed
             .into_iter()
@@ -116,7 +116,7 @@ impl Bodies {
         });
     }
 
-    fn count(&mut self, location: Location, change: impl FnOnce(&mut SegmentLive)) {
+    fn count(&mut self, location: Location, change: impl FnOnce(&mut SegmentLiveData)) {
         let segment = location.segment;
         let live = self.segments.entry(segment).or_default();
         change(live);
@@ -129,7 +129,7 @@ impl Bodies {
     pub(super) fn keep(&mut self, extent: Extent, location: Location) {
         let before = self.kept.get(&extent.index).map(|kept| *kept);
         // An entry that GC has moved meanwhile stays where it is now.
-        let mut kept = before.unwrap_or(Kept {
+        let mut kept = before.unwrap_or(LiveBody {
             location,
             extents: 0,
             bytes: 0,
@@ -171,7 +171,7 @@ impl Bodies {
         });
         self.kept.put(
             index,
-            Kept {
+            LiveBody {
                 location: to,
                 ..*kept
             },

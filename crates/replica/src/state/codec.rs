@@ -95,7 +95,7 @@ impl<'a> Reader<'a> {
         None
     }
 
-    pub(super) fn small(&mut self) -> Option<u32> {
+    pub(super) fn number_u32(&mut self) -> Option<u32> {
         self.number()?.try_into().ok()
     }
 

@@ -23,7 +23,7 @@ pub enum ConfigRow {
 }
 
 impl ConfigRow {
-    fn octet(self) -> u8 {
+    fn key_byte(self) -> u8 {
         match self {
             ConfigRow::Document => b'd',
             ConfigRow::Writer => b'w',
@@ -62,7 +62,7 @@ impl GroupState {
     /// Writes a row, or removes it.
     pub fn set_config(&mut self, kind: ConfigRow, name: &Arc<str>, row: Option<&[u8]>) {
         let key = |part| ConfigKey {
-            kind: kind.octet(),
+            kind: kind.key_byte(),
             name: name.clone(),
             part,
         };
@@ -82,7 +82,7 @@ impl GroupState {
     pub fn config(&self, kind: ConfigRow) -> BTreeMap<Arc<str>, Vec<u8>> {
         let mut rows: BTreeMap<Arc<str>, Vec<u8>> = BTreeMap::new();
         let mut from = ConfigKey {
-            kind: kind.octet(),
+            kind: kind.key_byte(),
             name: "".into(),
             part: 0,
         };
@@ -90,7 +90,7 @@ impl GroupState {
             let page = self.config.range(Some(&from), PAGE);
             let more = page.len() == PAGE;
             for (key, part) in page {
-                if key.kind != kind.octet() {
+                if key.kind != kind.key_byte() {
                     return rows;
                 }
                 rows.entry(key.name.clone())

@@ -17,7 +17,7 @@ pub const DIGEST_ROWS_MAX: u32 = 2_000;
 
 /// The digest of some rows.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Digested {
+pub struct RangeDigest {
     /// Of keys and rows, as they are on disk.
     pub digest: Digest,
     /// Where the next one begins; empty: this was the end of a pass.
@@ -28,8 +28,8 @@ pub struct Digested {
 
 /// The digest of up to `limit` rows after `from` (empty, or what is no place at all: from the first), and of the shard's
 /// one row.
-pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> Digested {
-    let mut walk = Walk {
+pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
+    let mut walk = RowHasher {
         digester: Digester::default(),
         from,
         table: 0,
@@ -40,21 +40,21 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> Digested {
     let limit = walk.left;
     walk.add(&codec::encode(&rows.shard()));
     // The order is part of the format: it may only be added to, with a version of the state machine.
-    let over = walk.through(rows.messages())
-        && walk.through(rows.items())
-        && walk.through(rows.recipients())
-        && walk.through(rows.due())
-        && walk.through(rows.inflight())
-        && walk.through(rows.held())
-        && walk.through(rows.destinations())
-        && walk.through(rows.finished())
-        && walk.through(rows.forgets())
-        && walk.through(rows.uploads())
-        && walk.through(rows.sessions())
-        && walk.through(rows.timers())
-        && walk.through(rows.records())
-        && walk.through(rows.record_expiries());
-    Digested {
+    let over = walk.hash_table(rows.messages())
+        && walk.hash_table(rows.items())
+        && walk.hash_table(rows.recipients())
+        && walk.hash_table(rows.due())
+        && walk.hash_table(rows.inflight())
+        && walk.hash_table(rows.held())
+        && walk.hash_table(rows.destinations())
+        && walk.hash_table(rows.finished())
+        && walk.hash_table(rows.forgets())
+        && walk.hash_table(rows.uploads())
+        && walk.hash_table(rows.sessions())
+        && walk.hash_table(rows.timers())
+        && walk.hash_table(rows.records())
+        && walk.hash_table(rows.record_expiries());
+    RangeDigest {
         digest: walk.digester.finish(),
         next: if over {
             Vec::new()
@@ -65,7 +65,7 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> Digested {
     }
 }
 
-struct Walk<'a> {
+struct RowHasher<'a> {
     digester: Digester,
     /// Number of the table, and the key of the last row of the digest before.
     from: &'a [u8],
@@ -75,14 +75,14 @@ struct Walk<'a> {
     buffer: Vec<u8>,
 }
 
-impl Walk<'_> {
-    fn add(&mut self, octets: &[u8]) {
-        self.digester.update(&(octets.len() as u64).to_be_bytes());
-        self.digester.update(octets);
+impl RowHasher<'_> {
+    fn add(&mut self, encoded: &[u8]) {
+        self.digester.update(&(encoded.len() as u64).to_be_bytes());
+        self.digester.update(encoded);
     }
 
     /// Takes what may still be taken of a table; `true`: all of it.
-    fn through<K: Key, V: Row>(&mut self, table: &mut dyn Table<K, V>) -> bool {
+    fn hash_table<K: Key, V: Row>(&mut self, table: &mut dyn Table<K, V>) -> bool {
         let number = self.table;
         self.table += 1;
         let start = self.from.first().copied().unwrap_or_default();
@@ -105,14 +105,14 @@ impl Walk<'_> {
                 return false;
             }
             self.left -= 1;
-            let mut octets = std::mem::take(&mut self.buffer);
-            octets.clear();
-            octets.push(number);
-            key.write(&mut octets);
-            self.add(&octets);
+            let mut encoded = std::mem::take(&mut self.buffer);
+            encoded.clear();
+            encoded.push(number);
+            key.write(&mut encoded);
+            self.add(&encoded);
             self.add(&codec::encode(&*row));
-            self.last = Some(octets.clone());
-            self.buffer = octets;
+            self.last = Some(encoded.clone());
+            self.buffer = encoded;
         }
         true
     }
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn one_other_row_anywhere_is_another_digest() {
+    fn changed_row_changes_exactly_one_digest() {
         let whole = pass(&mut rows(20), 7).0;
         for n in 0..20 {
             let mut drifted = rows(20);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_is_none_begins_at_the_first_row() {
+    fn invalid_cursor_is_tolerated() {
         let mut rows = rows(3);
         assert_eq!(digest(&mut rows, &[5, 1, 2], 9).rows, 6);
         assert_eq!(digest(&mut rows, &[200], 9).rows, 0);

@@ -5,22 +5,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use queue::control::group_of;
 
-use super::bodies::SegmentLive;
+use super::bodies::SegmentLiveData;
 
 /// What is durable.
 #[derive(Default)]
-pub(super) struct Durable {
+pub(super) struct DurableSummary {
     pub(super) applied: BTreeMap<u32, u64>,
-    pub(super) segments: BTreeMap<u32, BTreeMap<u64, SegmentLive>>,
+    pub(super) segments: BTreeMap<u32, BTreeMap<u64, SegmentLiveData>>,
     /// Where the rows of a group lie, if not under its own number (see [`super::import`]).
     pub(super) slots: BTreeMap<u32, u32>,
     /// Of which rows are being flushed: what fjall shows of them may be newer than what is said here.
     pub(super) flushing: BTreeSet<u32>,
 }
 
-impl Durable {
+impl DurableSummary {
     /// It is changed by assignments that cannot stop half way, so a panic elsewhere leaves it usable.
-    pub(super) fn of(shared: &Mutex<Durable>) -> MutexGuard<'_, Durable> {
+    pub(super) fn lock(shared: &Mutex<DurableSummary>) -> MutexGuard<'_, DurableSummary> {
         shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

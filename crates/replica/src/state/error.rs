@@ -35,7 +35,7 @@ pub enum StoreError {
 
 impl StoreError {
     /// The error of an operation on an open database.
-    pub(super) fn of(error: fjall::Error) -> StoreError {
+    pub(super) fn from_fjall(error: fjall::Error) -> StoreError {
         if matches!(error, fjall::Error::Poisoned)
             && let Some(cause) = super::poison_cause()
         {
@@ -48,10 +48,10 @@ impl StoreError {
     }
 
     /// The error of opening the database at `dir`.
-    pub(super) fn opening(dir: &Path, error: fjall::Error) -> StoreError {
+    pub(super) fn from_open_error(dir: &Path, error: fjall::Error) -> StoreError {
         match (&error, io_error(&error)) {
             (fjall::Error::Locked, _) => StoreError::InUse(dir.to_owned()),
-            (fjall::Error::Poisoned, _) => StoreError::of(fjall::Error::Poisoned),
+            (fjall::Error::Poisoned, _) => StoreError::from_fjall(fjall::Error::Poisoned),
             (_, Some(io)) if is_full(io) => StoreError::NoSpace(error.to_string()),
             // A file that is missing, too short or not what was written is a part of the database that is gone; other I/O
             // errors may pass.

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mail::{BodyCheck, BodyDigest, Ulid};
+use mail::{BodyDigest, BodyVerifier, Ulid};
 use queue::{Extent, Message};
 
 use super::index::StoredBodies;
 use super::{StoreError, codec};
 
 /// Messages that a walk through all of them passes between two looks at whether the node ends.
-const LOOK_EVERY: usize = 4096;
+const CANCEL_CHECK_INTERVAL: usize = 4096;
 
 /// A message's digest and where its octets are.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,7 +27,7 @@ pub struct ExpectedDigest {
 
 impl ExpectedDigest {
     /// From a row of the table of messages, its key without the group's part. `None`: this program cannot read it.
-    pub fn of_row(key: &[u8], value: &[u8]) -> Option<ExpectedDigest> {
+    pub fn from_row(key: &[u8], value: &[u8]) -> Option<ExpectedDigest> {
         let message: Message = codec::decode(value)?;
         Some(ExpectedDigest {
             message: Ulid::from_bytes(key.try_into().ok()?),
@@ -40,8 +40,8 @@ impl ExpectedDigest {
     ///
     /// # Errors
     /// Those of `data`.
-    pub fn holds<E>(&self, mut data: impl FnMut(u64) -> Result<Bytes, E>) -> Result<bool, E> {
-        let mut check = BodyCheck::new(self.digest);
+    pub fn verify<E>(&self, mut data: impl FnMut(u64) -> Result<Bytes, E>) -> Result<bool, E> {
+        let mut check = BodyVerifier::new(self.digest);
         for extent in &self.extents {
             let data = data(extent.index)?;
             let range = usize::try_from(extent.offset)
@@ -49,24 +49,24 @@ impl ExpectedDigest {
                 .zip(usize::try_from(extent.length).ok())
                 .and_then(|(from, length)| data.get(from..from.checked_add(length)?));
             match range {
-                Some(octets) => check.update(octets),
+                Some(bytes) => check.update(bytes),
                 None => return Ok(false),
             }
         }
-        Ok(check.holds())
+        Ok(check.is_valid())
     }
 }
 
 impl StoredBodies {
     /// The messages that refer to any of these entries, by (replica, index), as of the last durable flush. There is no table
-    /// of them by entry, so all messages of these replicas are passed by: for repairs only. `must_end` stops it.
+    /// of them by entry, so all messages of these replicas are passed by: for repairs only. `is_cancelled` stops it.
     ///
     /// # Errors
     /// The store cannot be read.
     pub fn expected_digests(
         &self,
         wanted: &BTreeSet<(u32, u64)>,
-        must_end: impl Fn() -> bool,
+        is_cancelled: impl Fn() -> bool,
     ) -> Result<BTreeMap<u32, Vec<ExpectedDigest>>, StoreError> {
         let replicas: BTreeSet<u32> = wanted.iter().map(|(replica, _)| *replica).collect();
         let mut found = BTreeMap::<u32, Vec<ExpectedDigest>>::new();
@@ -76,11 +76,11 @@ impl StoredBodies {
             };
             let rows = self.messages.prefix(slot.to_be_bytes());
             for (at, guard) in rows.enumerate() {
-                if at % LOOK_EVERY == 0 && must_end() {
+                if at % CANCEL_CHECK_INTERVAL == 0 && is_cancelled() {
                     return Ok(found);
                 }
-                let (bytes, value) = guard.into_inner().map_err(StoreError::of)?;
-                let expected_digests = ExpectedDigest::of_row(&bytes[4..], &value)
+                let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
+                let expected_digests = ExpectedDigest::from_row(&bytes[4..], &value)
                     .ok_or_else(|| StoreError::unreadable("messages", replica, &bytes))?;
                 let extents = expected_digests.extents.iter();
                 if extents

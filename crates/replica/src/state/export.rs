@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fjall::Readable;
 use wal::Location;
 
-use super::bodies::Kept;
+use super::bodies::LiveBody;
 use super::codec;
 use super::key;
 use super::keyspaces::Keyspaces;
@@ -69,7 +69,7 @@ impl Store {
         let table = &self.keyspaces.fixed;
         let get = |tag: u8| {
             let key = [&group.to_be_bytes()[..], &[tag]].concat();
-            snapshot.get(table, key).map_err(StoreError::of)
+            snapshot.get(table, key).map_err(StoreError::from_fjall)
         };
         let Some(applied) = get(FIXED_APPLIED)? else {
             return Ok(None);
@@ -105,7 +105,7 @@ impl Export {
             .snapshot
             .prefix(&self.keyspaces.fixed, self.group.to_be_bytes())
         {
-            let (key, value) = guard.into_inner().map_err(StoreError::of)?;
+            let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let local = [FIXED_SLOT, FIXED_GARBAGE, FIXED_INSTALLED, FIXED_REPLICA];
             if fixed_key(&key).is_some_and(|(_, tag)| !local.contains(&tag)) {
                 take(0, &key[4..], &value)?;
@@ -113,7 +113,7 @@ impl Export {
         }
         for (number, table) in self.keyspaces.replicated() {
             for guard in self.snapshot.prefix(table, self.slot.to_be_bytes()) {
-                let (key, value) = guard.into_inner().map_err(StoreError::of)?;
+                let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
                 take(number, &key[4..], &value)?;
             }
         }
@@ -132,8 +132,8 @@ impl Export {
             .snapshot
             .prefix(&self.keyspaces.kept, self.slot.to_be_bytes())
         {
-            let (bytes, value) = guard.into_inner().map_err(StoreError::of)?;
-            let row = key::parse::<u64>(&bytes).zip(codec::decode::<Kept>(&value));
+            let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
+            let row = key::parse::<u64>(&bytes).zip(codec::decode::<LiveBody>(&value));
             let (index, kept) =
                 row.ok_or_else(|| StoreError::unreadable("bodies", self.group, &bytes))?;
             take(ExportedBody {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode};
 
 use super::StoreError;
-use super::bodies::SegmentLive;
+use super::bodies::SegmentLiveData;
 use super::codec;
-use super::group::Fixed;
+use super::group::FixedValues;
 use super::key;
 use super::keyspaces::Keyspaces;
 use super::store;
@@ -19,11 +19,11 @@ pub(super) struct FrozenGroup {
     pub(super) group: u32,
     /// The first octets of its rows' keys.
     pub(super) slot: u32,
-    pub(super) fixed: Fixed,
+    pub(super) fixed: FixedValues,
     pub(super) layers: Vec<(Keyspace, Arc<dyn Frozen>)>,
-    pub(super) changed_segments: Vec<(u64, Option<SegmentLive>)>,
+    pub(super) changed_segments: Vec<(u64, Option<SegmentLiveData>)>,
     /// All, for [`super::Store::segments_live`].
-    pub(super) segments: BTreeMap<u64, SegmentLive>,
+    pub(super) segments: BTreeMap<u64, SegmentLiveData>,
 }
 
 /// Frozen overlays, ready to be written by a helper thread. Dropped without [`Flush::run`] it is lost: close the store
@@ -35,11 +35,11 @@ pub struct Flush {
     pub(super) groups: Vec<FrozenGroup>,
 }
 
-/// A flush that is durable; hand it to [`super::Store::flushed`].
+/// A flush that is durable; hand it to [`super::Store::finish_flush`].
 #[must_use]
 #[derive(Debug)]
-pub struct Flushed {
-    pub(super) groups: Vec<(u32, u64, BTreeMap<u64, SegmentLive>)>,
+pub struct CompletedFlush {
+    pub(super) groups: Vec<(u32, u64, BTreeMap<u64, SegmentLiveData>)>,
     /// Rows written and deleted.
     pub rows: usize,
 }
@@ -51,7 +51,7 @@ impl Flush {
     /// # Errors
     /// [`StoreError::NoSpace`] or [`StoreError::Fatal`]; either way the store is of no use any more (fjall refuses
     /// writes after a failed one) and must be closed.
-    pub fn run(self) -> Result<Flushed, StoreError> {
+    pub fn run(self) -> Result<CompletedFlush, StoreError> {
         let mut batch = self.database.batch().durability(Some(PersistMode::SyncAll));
         let mut rows = 0;
         // The applied index first: by that a start knows a flush (see `journal`).
@@ -61,13 +61,13 @@ impl Flush {
                 rows += layer.encode(frozen.slot, keyspace, &mut batch);
             }
         }
-        batch.commit().map_err(StoreError::of)?;
+        batch.commit().map_err(StoreError::from_fjall)?;
         let groups = self
             .groups
             .into_iter()
             .map(|it| (it.group, it.fixed.applied.0, it.segments))
             .collect();
-        Ok(Flushed { groups, rows })
+        Ok(CompletedFlush { groups, rows })
     }
 }
 

@@ -13,7 +13,7 @@ use queue::{
 use wal::Location;
 
 use super::StoreError;
-use super::bodies::{Bodies, SegmentLive};
+use super::bodies::{Bodies, SegmentLiveData};
 use super::config::{ConfigKey, Part};
 use super::flush::FrozenGroup;
 use super::keyspaces::Keyspaces;
@@ -22,7 +22,7 @@ use super::table::{Kinship, OverlayTable};
 
 /// The small values of a group, kept in memory whole.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Fixed {
+pub(super) struct FixedValues {
     pub(super) applied: (u64, u64),
     pub(super) conf_state: Bytes,
     pub(super) blob: Bytes,
@@ -37,7 +37,7 @@ pub struct GroupState {
     /// The first octets of its keys: its number, until a snapshot brings other rows.
     slot: u32,
     shared: Arc<Shared>,
-    fixed: Fixed,
+    fixed: FixedValues,
     /// `fixed` differs from what was frozen last.
     changed: bool,
     /// A flush of this group is under way.
@@ -65,8 +65,8 @@ impl GroupState {
     pub(super) fn new(
         (group, slot): (u32, u32),
         keyspaces: &Keyspaces,
-        fixed: Fixed,
-        segments: BTreeMap<u64, SegmentLive>,
+        fixed: FixedValues,
+        segments: BTreeMap<u64, SegmentLiveData>,
     ) -> GroupState {
         let shared = Arc::new(Shared::default());
         /// One table; a macro, as each has types of its own.
@@ -83,17 +83,17 @@ impl GroupState {
         }
         GroupState {
             messages: table!(messages, Message),
-            items: table!(items, OfMessage),
-            recipients: table!(recipients, OfMessage),
-            due: table!(due, OfMessage),
-            inflight: table!(inflight, OfMessage),
-            held: table!(held, OfMessage),
+            items: table!(items, OwnedByMessage),
+            recipients: table!(recipients, OwnedByMessage),
+            due: table!(due, OwnedByMessage),
+            inflight: table!(inflight, OwnedByMessage),
+            held: table!(held, OwnedByMessage),
             destinations: table!(destinations, None),
             finished: table!(finished, None),
             forgets: table!(forgets, None),
             uploads: table!(uploads, None),
             sessions: table!(sessions, None),
-            timers: table!(timers, OfMessage),
+            timers: table!(timers, OwnedByMessage),
             records: table!(records, None),
             record_expiries: table!(record_expiries, None),
             config: table!(config, None),
@@ -172,7 +172,7 @@ impl GroupState {
     }
 
     /// At most `limit` entries with kept bodies, from `index` on: what GC looks through.
-    pub fn kept_from(&self, index: u64, limit: usize) -> Vec<(u64, Location)> {
+    pub fn live_bodies_from(&self, index: u64, limit: usize) -> Vec<(u64, Location)> {
         let rows = self.bodies.kept.range(Some(&index), limit);
         rows.into_iter()
             .map(|(index, kept)| (index, kept.location))
@@ -181,7 +181,7 @@ impl GroupState {
 
     /// What this group needs of each segment, as of the last applied entry (not durable yet: see
     /// [`super::Store::segments_live`]).
-    pub fn segments(&self) -> &BTreeMap<u64, SegmentLive> {
+    pub fn segments(&self) -> &BTreeMap<u64, SegmentLiveData> {
         &self.bodies.segments
     }
 
@@ -222,7 +222,7 @@ impl GroupState {
             return None;
         }
         if !self.changed {
-            self.shed();
+            self.drop_read_cache();
             return None;
         }
         let applied = self.fixed.applied.0;
@@ -244,7 +244,7 @@ impl GroupState {
             self.config.freeze(applied),
             self.bodies.kept.freeze(applied),
         ];
-        self.shared.forget_born();
+        self.shared.clear_new_messages();
         (self.changed, self.flushing) = (false, true);
         let fixed = self.fixed.clone();
         self.fixed.blob_changed = false;
@@ -258,24 +258,24 @@ impl GroupState {
         })
     }
 
-    fn shed(&mut self) {
-        self.shared.forget_born();
-        self.messages.shed();
-        self.items.shed();
-        self.recipients.shed();
-        self.due.shed();
-        self.inflight.shed();
-        self.held.shed();
-        self.destinations.shed();
-        self.finished.shed();
-        self.forgets.shed();
-        self.uploads.shed();
-        self.sessions.shed();
-        self.timers.shed();
-        self.records.shed();
-        self.record_expiries.shed();
-        self.config.shed();
-        self.bodies.kept.shed();
+    fn drop_read_cache(&mut self) {
+        self.shared.clear_new_messages();
+        self.messages.drop_read_cache();
+        self.items.drop_read_cache();
+        self.recipients.drop_read_cache();
+        self.due.drop_read_cache();
+        self.inflight.drop_read_cache();
+        self.held.drop_read_cache();
+        self.destinations.drop_read_cache();
+        self.finished.drop_read_cache();
+        self.forgets.drop_read_cache();
+        self.uploads.drop_read_cache();
+        self.sessions.drop_read_cache();
+        self.timers.drop_read_cache();
+        self.records.drop_read_cache();
+        self.record_expiries.drop_read_cache();
+        self.config.drop_read_cache();
+        self.bodies.kept.drop_read_cache();
     }
 
     /// What was frozen is durable.

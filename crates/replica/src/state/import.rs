@@ -14,7 +14,7 @@ use fjall::{Database, OwnedWriteBatch, PersistMode};
 use queue::control::group_of;
 use wal::Location;
 
-use super::bodies::{Kept, SegmentLive};
+use super::bodies::{LiveBody, SegmentLiveData};
 use super::codec::{self, put_number};
 use super::key;
 use super::keyspaces::Keyspaces;
@@ -32,7 +32,7 @@ const CLEAN_ROWS: usize = 2048;
 
 /// Slots that came with a snapshot: never the number of a replica (see [`queue::control::log_group`]), which is the slot
 /// that a replica begins with.
-const OF_SNAPSHOT: u32 = 1 << 31;
+const SNAPSHOT_SLOT_FLAG: u32 = 1 << 31;
 
 /// Below that mark a slot counts the snapshots, of all replicas that this node ever had of the group; its lower half is
 /// the group.
@@ -50,27 +50,27 @@ pub struct Importer {
 
 /// An import under way. Dropped without [`Import::switch`] it leaves garbage, which the next [`Cleaner`] removes.
 pub struct Import {
-    to: Importer,
+    importer: Importer,
     group: u32,
     old: u32,
     new: u32,
     batch: OwnedWriteBatch,
     batch_bytes: usize,
     fixed: Vec<(Vec<u8>, Vec<u8>)>,
-    segments: BTreeMap<u64, SegmentLive>,
+    segments: BTreeMap<u64, SegmentLiveData>,
 }
 
-/// The rows of a group were replaced, durably. To be given to [`Store::switched`].
+/// The rows of a group were replaced, durably. To be given to [`Store::finish_import`].
 #[must_use]
 #[derive(Debug)]
-pub struct Switched {
+pub struct CompletedImport {
     pub(super) group: u32,
     pub(super) slot: u32,
     pub(super) index: u64,
-    pub(super) segments: BTreeMap<u64, SegmentLive>,
+    pub(super) segments: BTreeMap<u64, SegmentLiveData>,
 }
 
-impl Switched {
+impl CompletedImport {
     /// Whose rows they are now, as the log calls it.
     pub fn replica(&self) -> u32 {
         self.group
@@ -79,7 +79,7 @@ impl Switched {
 
 /// Removes rows that belong to nobody.
 pub struct Cleaner {
-    of: Importer,
+    importer: Importer,
     stop: Arc<AtomicBool>,
     /// The keys that mark them.
     marks: Vec<fjall::UserKey>,
@@ -100,20 +100,24 @@ impl Store {
     /// # Errors
     /// [`StoreError`] when the value cannot be read.
     pub fn installed(&self, group: u32) -> Result<Option<(u64, u64)>, StoreError> {
-        let key = small(group, FIXED_INSTALLED);
-        let value = self.keyspaces.fixed.get(&key).map_err(StoreError::of)?;
+        let key = tagged_key(group, FIXED_INSTALLED);
+        let value = self
+            .keyspaces
+            .fixed
+            .get(&key)
+            .map_err(StoreError::from_fjall)?;
         value
             .map(|v| read_applied(&v).ok_or_else(|| StoreError::unreadable("fixed", group, &key)))
             .transpose()
     }
 }
 
-fn small(group: u32, tag: u8) -> Vec<u8> {
+fn tagged_key(group: u32, tag: u8) -> Vec<u8> {
     [&group.to_be_bytes()[..], &[tag]].concat()
 }
 
-fn garbage(group: u32, slot: u32) -> Vec<u8> {
-    [&small(group, FIXED_GARBAGE)[..], &slot.to_be_bytes()].concat()
+fn garbage_marker_key(group: u32, slot: u32) -> Vec<u8> {
+    [&tagged_key(group, FIXED_GARBAGE)[..], &slot.to_be_bytes()].concat()
 }
 
 impl Importer {
@@ -127,7 +131,7 @@ impl Importer {
         let mut highest = 0;
         // Replicas of the same group that are gone may still have rows.
         for guard in table.iter() {
-            let (key, value) = guard.into_inner().map_err(StoreError::of)?;
+            let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let Some((of, tag)) = fixed_key(&key) else {
                 continue;
             };
@@ -142,18 +146,18 @@ impl Importer {
             if (of, tag) == (group, FIXED_SLOT) {
                 old = slot;
             }
-            if slot & OF_SNAPSHOT != 0 {
+            if slot & SNAPSHOT_SLOT_FLAG != 0 {
                 highest = highest.max(slot >> EPOCH_SHIFT & EPOCH_MAX);
             }
         }
         // 32,767 snapshots of one group on one disk; then the numbers begin again, and what had them is long gone.
         let epoch = (highest + 1) & EPOCH_MAX;
-        let new = OF_SNAPSHOT | epoch.max(1) << EPOCH_SHIFT | group_of(group);
+        let new = SNAPSHOT_SLOT_FLAG | epoch.max(1) << EPOCH_SHIFT | group_of(group);
         let mut batch = self.batch().durability(Some(PersistMode::SyncAll));
-        batch.insert(table, garbage(group, new), []);
-        batch.commit().map_err(StoreError::of)?;
+        batch.insert(table, garbage_marker_key(group, new), []);
+        batch.commit().map_err(StoreError::from_fjall)?;
         Ok(Import {
-            to: self.clone(),
+            importer: self.clone(),
             group,
             old,
             new,
@@ -179,7 +183,7 @@ impl Import {
             self.fixed.push((key.to_vec(), value.to_vec()));
             return Ok(());
         }
-        let tables = self.to.keyspaces.replicated();
+        let tables = self.importer.keyspaces.replicated();
         let Some((_, keyspace)) = tables.iter().find(|(number, _)| *number == table) else {
             return Err(StoreError::Fatal(format!(
                 "a snapshot of group {} has rows of table {table}, which this program does not know: run the version \
@@ -208,14 +212,14 @@ impl Import {
         live.count += 1;
         // The whole entry, as for every other body: it is copied whole.
         live.bytes += u64::from(location.data_len);
-        let row = codec::encode(&Kept {
+        let row = codec::encode(&LiveBody {
             location,
             extents,
             bytes,
         });
         let key = key::prefixed(self.new, &index);
         self.batch_bytes += key.len() + row.len();
-        self.batch.insert(&self.to.keyspaces.kept, key, row);
+        self.batch.insert(&self.importer.keyspaces.kept, key, row);
         self.commit_if_long()
     }
 
@@ -229,40 +233,40 @@ impl Import {
     /// Nothing of it is visible, so nothing needs to be durable before the switch.
     fn commit(&mut self) -> Result<(), StoreError> {
         self.batch_bytes = 0;
-        let batch = std::mem::replace(&mut self.batch, self.to.batch());
-        batch.commit().map_err(StoreError::of)
+        let batch = std::mem::replace(&mut self.batch, self.importer.batch());
+        batch.commit().map_err(StoreError::from_fjall)
     }
 
     /// The rows must be those of this entry. Makes them the group's, durably.
     ///
     /// # Errors
     /// [`StoreError`]; [`StoreError::Fatal`] also when the small values say another index, and nothing has changed then.
-    pub fn switch(mut self, applied: (u64, u64)) -> Result<Switched, StoreError> {
-        let said = self.fixed.iter().find(|(key, _)| key == &[FIXED_APPLIED]);
-        let said = said.and_then(|(_, value)| read_applied(value));
-        if said != Some(applied) {
+    pub fn switch(mut self, applied: (u64, u64)) -> Result<CompletedImport, StoreError> {
+        let imported_applied = self.fixed.iter().find(|(key, _)| key == &[FIXED_APPLIED]);
+        let imported_applied = imported_applied.and_then(|(_, value)| read_applied(value));
+        if imported_applied != Some(applied) {
             return Err(StoreError::Fatal(format!(
-                "the snapshot of group {} calls itself one of entry {applied:?}, its rows are of {said:?}",
+                "the snapshot of group {} calls itself one of entry {applied:?}, its rows are of {imported_applied:?}",
                 self.group
             )));
         }
         for (segment, live) in &self.segments {
             let key = key::prefixed(self.new, segment);
             self.batch
-                .insert(&self.to.keyspaces.segments, key, codec::encode(live));
+                .insert(&self.importer.keyspaces.segments, key, codec::encode(live));
         }
         self.commit()?;
         // The rows before the batch that makes them visible.
-        let persisted = self.to.database.persist(PersistMode::SyncAll);
-        persisted.map_err(StoreError::of)?;
-        let table = self.to.keyspaces.fixed.clone();
-        let mut batch = self.to.batch().durability(Some(PersistMode::SyncAll));
+        let persisted = self.importer.database.persist(PersistMode::SyncAll);
+        persisted.map_err(StoreError::from_fjall)?;
+        let table = self.importer.keyspaces.fixed.clone();
+        let mut batch = self.importer.batch().durability(Some(PersistMode::SyncAll));
         let prefix = self.group.to_be_bytes();
         let new = |(key, value)| ([&prefix[..], key].concat(), value);
         let new: BTreeMap<Vec<u8>, &Vec<u8>> =
             self.fixed.iter().map(|(k, v)| new((&k[..], v))).collect();
         for guard in table.prefix(prefix) {
-            let key = guard.key().map_err(StoreError::of)?;
+            let key = guard.key().map_err(StoreError::from_fjall)?;
             let local = [FIXED_GARBAGE, FIXED_SLOT, FIXED_INSTALLED, FIXED_REPLICA];
             // A key may stand in a batch only once.
             let stays = fixed_key(&key).is_some_and(|(_, tag)| local.contains(&tag));
@@ -276,13 +280,13 @@ impl Import {
         let mut installed = Vec::new();
         put_number(&mut installed, applied.0);
         put_number(&mut installed, applied.1);
-        batch.insert(&table, small(self.group, FIXED_INSTALLED), installed);
+        batch.insert(&table, tagged_key(self.group, FIXED_INSTALLED), installed);
         let slot = self.new.to_be_bytes();
-        batch.insert(&table, small(self.group, FIXED_SLOT), slot);
-        batch.remove(&table, garbage(self.group, self.new));
-        batch.insert(&table, garbage(self.group, self.old), []);
-        batch.commit().map_err(StoreError::of)?;
-        Ok(Switched {
+        batch.insert(&table, tagged_key(self.group, FIXED_SLOT), slot);
+        batch.remove(&table, garbage_marker_key(self.group, self.new));
+        batch.insert(&table, garbage_marker_key(self.group, self.old), []);
+        batch.commit().map_err(StoreError::from_fjall)?;
+        Ok(CompletedImport {
             group: self.group,
             slot: self.new,
             index: applied.0,
@@ -300,12 +304,16 @@ impl Cleaner {
         let of = store.importer();
         let mut marks = Vec::new();
         for guard in of.keyspaces.fixed.iter() {
-            let key = guard.key().map_err(StoreError::of)?;
+            let key = guard.key().map_err(StoreError::from_fjall)?;
             if let Some((_, FIXED_GARBAGE)) = fixed_key(&key) {
                 marks.push(key);
             }
         }
-        Ok(Cleaner { of, stop, marks })
+        Ok(Cleaner {
+            importer: of,
+            stop,
+            marks,
+        })
     }
 
     /// Removes it, in small batches. Imports may begin meanwhile: they take slots that are not marked.
@@ -313,7 +321,7 @@ impl Cleaner {
     /// # Errors
     /// [`StoreError`]: the store is of no use any more.
     pub fn run(self) -> Result<(), StoreError> {
-        let fixed = &self.of.keyspaces.fixed;
+        let fixed = &self.importer.keyspaces.fixed;
         for mark in &self.marks {
             let Some(slot) = mark[5..].first_chunk::<4>() else {
                 return Err(StoreError::unreadable("fixed", 0, mark));
@@ -321,32 +329,32 @@ impl Cleaner {
             if !self.remove(*slot)? {
                 return Ok(());
             }
-            let mut batch = self.of.batch();
+            let mut batch = self.importer.batch();
             batch.remove(fixed, mark.clone());
-            batch.commit().map_err(StoreError::of)?;
+            batch.commit().map_err(StoreError::from_fjall)?;
         }
         Ok(())
     }
 
     fn remove(&self, slot: [u8; 4]) -> Result<bool, StoreError> {
-        let keyspaces = &self.of.keyspaces;
+        let keyspaces = &self.importer.keyspaces;
         let replicated = keyspaces.replicated().map(|(_, table)| table);
         let local = [&keyspaces.kept, &keyspaces.segments];
         for table in replicated.into_iter().chain(local) {
             let mut from = slot.to_vec();
             loop {
-                let mut batch = self.of.batch();
+                let mut batch = self.importer.batch();
                 // From where the last batch ended: what it removed would have to be passed by again.
                 let end = (u32::from_be_bytes(slot) + 1).to_be_bytes().to_vec();
                 for guard in table.range(from.clone()..end).take(CLEAN_ROWS) {
-                    let key = guard.key().map_err(StoreError::of)?;
+                    let key = guard.key().map_err(StoreError::from_fjall)?;
                     from = key.to_vec();
                     batch.remove(table, key);
                 }
                 if batch.is_empty() {
                     break;
                 }
-                batch.commit().map_err(StoreError::of)?;
+                batch.commit().map_err(StoreError::from_fjall)?;
                 if self.stop.load(Ordering::Relaxed) {
                     return Ok(false);
                 }

@@ -7,9 +7,9 @@ use fjall::Keyspace;
 use wal::Location;
 
 use super::StoreError;
-use super::bodies::Kept;
+use super::bodies::LiveBody;
 use super::codec;
-use super::durable::Durable;
+use super::durable::DurableSummary;
 use super::key;
 
 /// Where bodies lie by the last durable flush of the state. Asked from other threads than the one that applies.
@@ -41,12 +41,12 @@ pub trait BodyIndex: Send + Sync {
 pub struct StoredBodies {
     pub(super) kept: Keyspace,
     pub(super) messages: Keyspace,
-    pub(super) durable: Arc<Mutex<Durable>>,
+    pub(super) durable: Arc<Mutex<DurableSummary>>,
 }
 
 impl StoredBodies {
     pub(super) fn slot(&self, replica: u32) -> Option<u32> {
-        Durable::of(&self.durable).slot_if_here(replica)
+        DurableSummary::lock(&self.durable).slot_if_here(replica)
     }
 }
 
@@ -57,7 +57,7 @@ impl BodyIndex for StoredBodies {
                 return Ok(None);
             };
             let key = key::prefixed(slot, &index);
-            let value = self.kept.get(&key).map_err(StoreError::of)?;
+            let value = self.kept.get(&key).map_err(StoreError::from_fjall)?;
             if self.slot(replica) != Some(slot) {
                 // A snapshot came in between, and the rows that were looked at may be gone.
                 continue;
@@ -65,14 +65,14 @@ impl BodyIndex for StoredBodies {
             let Some(value) = value else {
                 return Ok(None);
             };
-            return codec::decode::<Kept>(&value)
+            return codec::decode::<LiveBody>(&value)
                 .map(|kept| Some(kept.location))
                 .ok_or_else(|| StoreError::unreadable(self.kept.name(), replica, &key));
         }
     }
 
     fn replica_of(&self, group: u32) -> Option<u32> {
-        Durable::of(&self.durable).replica_of(group)
+        DurableSummary::lock(&self.durable).replica_of(group)
     }
 
     fn rows(
@@ -81,14 +81,14 @@ impl BodyIndex for StoredBodies {
         limit: usize,
     ) -> Result<Vec<(u32, u64, Location)>, StoreError> {
         // One replica after another: slots do not lie in the order of their replicas, by which callers go on.
-        let slots = Durable::of(&self.durable).slots_from(from.0);
+        let slots = DurableSummary::lock(&self.durable).slots_from(from.0);
         let mut rows = Vec::new();
         for (replica, slot) in slots {
             let first = if replica == from.0 { from.1 } else { 0 };
             let range = key::prefixed(slot, &first)..=key::prefixed(slot, &u64::MAX);
             for guard in self.kept.range(range).take(limit - rows.len()) {
-                let (bytes, value) = guard.into_inner().map_err(StoreError::of)?;
-                let row = key::parse::<u64>(&bytes).zip(codec::decode::<Kept>(&value));
+                let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
+                let row = key::parse::<u64>(&bytes).zip(codec::decode::<LiveBody>(&value));
                 let (index, kept) =
                     row.ok_or_else(|| StoreError::unreadable(self.kept.name(), replica, &bytes))?;
                 rows.push((replica, index, kept.location));

@@ -42,7 +42,7 @@ pub(super) fn check(dir: &Path) -> Result<Result<(), String>, StoreError> {
     for (number, path) in &journals {
         let bytes = fs::read(path).map_err(|error| StoreError::io("reading", path, &error))?;
         let active = journals.last_key_value().map(|(last, _)| last) == Some(number);
-        if let Err(reason) = judge(&bytes, active, &mut next) {
+        if let Err(reason) = check_journal(&bytes, active, &mut next) {
             return Ok(Err(format!("{}: {reason}", path.display())));
         }
     }
@@ -50,7 +50,7 @@ pub(super) fn check(dir: &Path) -> Result<Result<(), String>, StoreError> {
 }
 
 /// One journal: what is wrong with it. `next` is the least sequence number that its first batch may have.
-pub(super) fn judge(bytes: &[u8], active: bool, next: &mut u64) -> Result<(), String> {
+pub(super) fn check_journal(bytes: &[u8], active: bool, next: &mut u64) -> Result<(), String> {
     let mut at = 0;
     while let Some(tag) = bytes.get(at) {
         let rest = &bytes[at..];
@@ -110,21 +110,21 @@ fn is_flush(batch: &[u8]) -> bool {
 
 /// What was cut off.
 #[derive(Debug)]
-pub(super) struct Cut {
+pub(super) struct JournalTruncation {
     pub(super) path: PathBuf,
-    pub(super) octets: u64,
+    pub(super) bytes: u64,
 }
 
 /// Cuts the active journal after its last whole batch. The inner error says why that would not help.
 ///
 /// # Errors
 /// The outer one: the file could not be read or written.
-pub(super) fn cut_torn_batch(dir: &Path) -> Result<Result<Cut, String>, StoreError> {
+pub(super) fn cut_torn_batch(dir: &Path) -> Result<Result<JournalTruncation, String>, StoreError> {
     let Some((_, path)) = journals(dir)?.pop_last() else {
         return Ok(Err("there is no journal".into()));
     };
     let bytes = fs::read(&path).map_err(|error| StoreError::io("reading", &path, &error))?;
-    let whole = match whole_batches(&bytes) {
+    let whole = match valid_prefix_len(&bytes) {
         Ok(whole) => whole,
         Err(reason) => return Ok(Err(format!("{}: {reason}", path.display()))),
     };
@@ -134,9 +134,9 @@ pub(super) fn cut_torn_batch(dir: &Path) -> Result<Result<Cut, String>, StoreErr
         file.sync_all()
     });
     cut.map_err(|error| StoreError::io("cutting", &path, &error))?;
-    Ok(Ok(Cut {
+    Ok(Ok(JournalTruncation {
         path,
-        octets: (bytes.len() - whole) as u64,
+        bytes: (bytes.len() - whole) as u64,
     }))
 }
 
@@ -144,7 +144,7 @@ pub(super) fn cut_torn_batch(dir: &Path) -> Result<Result<Cut, String>, StoreErr
 ///
 /// # Errors
 /// The directory could not be read.
-pub(super) fn blocks(dir: &Path) -> Result<u64, StoreError> {
+pub(super) fn allocated_bytes(dir: &Path) -> Result<u64, StoreError> {
     let failed = |error| StoreError::io("listing", dir, &error);
     let mut blocks = 0;
     for entry in fs::read_dir(dir).map_err(failed)? {
@@ -162,14 +162,14 @@ pub(super) fn blocks(dir: &Path) -> Result<u64, StoreError> {
 ///
 /// # Errors
 /// A file could not be opened or synced.
-pub(super) fn believe_only_the_device(dir: &Path) -> Result<(), StoreError> {
+pub(super) fn sync_and_drop_caches(dir: &Path) -> Result<(), StoreError> {
     let failed = |path: &Path, error| StoreError::io("reading afresh", path, &error);
     for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
         let entry = entry.map_err(|error| failed(dir, error))?;
         let path = entry.path();
         let kind = entry.file_type().map_err(|error| failed(&path, error))?;
         if kind.is_dir() {
-            believe_only_the_device(&path)?;
+            sync_and_drop_caches(&path)?;
         } else if kind.is_file() {
             let file = RealDisk.open(&path);
             let dropped = file.and_then(|file| {
@@ -199,7 +199,7 @@ fn journals(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
 }
 
 /// How many octets from the start are whole batches, in a journal that [`check`] found nothing in. An error: all of it.
-fn whole_batches(bytes: &[u8]) -> Result<usize, String> {
+fn valid_prefix_len(bytes: &[u8]) -> Result<usize, String> {
     let mut whole = 0;
     while bytes.get(whole) == Some(&START) {
         match batch(&bytes[whole..]) {
@@ -232,11 +232,11 @@ enum Batch {
 
 /// Judges the batch that `bytes` begin with.
 fn batch(bytes: &[u8]) -> Batch {
-    walk(bytes).unwrap_or(Batch::Torn)
+    parse_batch(bytes).unwrap_or(Batch::Torn)
 }
 
 /// `None`: it breaks off.
-fn walk(bytes: &[u8]) -> Option<Batch> {
+fn parse_batch(bytes: &[u8]) -> Option<Batch> {
     let count = u32::from_le_bytes(*bytes.get(1..)?.first_chunk()?);
     let (mut at, mut seen) = (START_LENGTH, 0_u32);
     loop {

@@ -59,17 +59,17 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use bodies::SegmentLive;
+pub use bodies::SegmentLiveData;
 pub use config::ConfigRow;
-pub use digest::{DIGEST_ROWS_MAX, Digested, digest};
+pub use digest::{DIGEST_ROWS_MAX, RangeDigest, digest};
 pub use error::StoreError;
 pub use expected_digests::ExpectedDigest;
 #[cfg(test)]
 pub use expected_digests::message_row;
 pub use export::{Export, ExportedBody};
-pub use flush::{Flush, Flushed};
+pub use flush::{CompletedFlush, Flush};
 pub use group::GroupState;
-pub use import::{Cleaner, Import, Importer, Switched};
+pub use import::{Cleaner, CompletedImport, Import, Importer};
 pub use index::{BodyIndex, StoredBodies};
 pub use keyspaces::MESSAGES;
 pub use poison::{note_fjall_error, poison_cause};

@@ -87,7 +87,7 @@ impl RecordScan {
     pub fn read(mut self) -> Result<RecordPage, StoreError> {
         let mut rows = Vec::new();
         for guard in self.stored.take().into_iter().flatten() {
-            let (bytes, value) = guard.into_inner().map_err(StoreError::of)?;
+            let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let row = key::parse::<Bytes>(&bytes).zip(codec::decode::<Record>(&value));
             let (key, record) =
                 row.ok_or_else(|| StoreError::unreadable("records", self.group, &bytes))?;

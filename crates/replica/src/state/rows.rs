@@ -9,8 +9,8 @@ mod record;
 
 use mail::{Digest, Ulid};
 use queue::{
-    DestinationCounts, Ending, Extent, Finished, InFlight, LeaseSession, ShardState, Timestamp,
-    Token, Upload,
+    DestinationCounts, Extent, Finished, InFlight, LeaseSession, LeaseToken, MessageOutcome,
+    ShardState, Timestamp, Upload,
 };
 
 use super::codec::{Reader, Row, put_number, put_text};
@@ -53,7 +53,7 @@ fn put_extents(out: &mut Vec<u8>, extents: &[Extent]) {
 }
 
 fn extents(from: &mut Reader<'_>) -> Option<Vec<Extent>> {
-    let count = from.small()?;
+    let count = from.number_u32()?;
     let extent = |_| {
         Some(Extent {
             index: from.number()?,
@@ -64,19 +64,19 @@ fn extents(from: &mut Reader<'_>) -> Option<Vec<Extent>> {
     (0..count).map(extent).collect()
 }
 
-fn put_ending(out: &mut Vec<u8>, ending: Ending) {
+fn put_ending(out: &mut Vec<u8>, ending: MessageOutcome) {
     out.push(match ending {
-        Ending::Delivered => 0,
-        Ending::Failed => 1,
-        Ending::Dropped => 2,
+        MessageOutcome::Delivered => 0,
+        MessageOutcome::Failed => 1,
+        MessageOutcome::Dropped => 2,
     });
 }
 
-fn ending(from: &mut Reader<'_>) -> Option<Ending> {
+fn ending(from: &mut Reader<'_>) -> Option<MessageOutcome> {
     match from.byte()? {
-        0 => Some(Ending::Delivered),
-        1 => Some(Ending::Failed),
-        2 => Some(Ending::Dropped),
+        0 => Some(MessageOutcome::Delivered),
+        1 => Some(MessageOutcome::Failed),
+        2 => Some(MessageOutcome::Dropped),
         _ => None,
     }
 }
@@ -89,7 +89,7 @@ impl Row for InFlight {
 
     fn read(from: &mut Reader<'_>) -> Option<InFlight> {
         Some(InFlight {
-            token: Token(from.number()?),
+            token: LeaseToken(from.number()?),
             deadline: time(from)?,
         })
     }
@@ -114,14 +114,14 @@ impl Row for DestinationCounts {
 impl Row for Finished {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.digest.0);
-        put_time(out, self.forget);
+        put_time(out, self.expires_at);
         put_ending(out, self.ending);
     }
 
     fn read(from: &mut Reader<'_>) -> Option<Finished> {
         Some(Finished {
             digest: Digest(from.fixed()?),
-            forget: time(from)?,
+            expires_at: time(from)?,
             ending: ending(from)?,
         })
     }
@@ -208,7 +208,7 @@ impl Row for ShardState {
             sweep_from: Ulid::from_bytes(from.fixed()?),
             sweep_at: time(from)?,
             forget_from: time(from)?,
-            version: from.small()?,
+            version: from.number_u32()?,
             records: 0,
             next_record_expiry: None,
         };

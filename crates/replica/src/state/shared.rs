@@ -10,9 +10,9 @@ use super::StoreError;
 
 /// ULIDs end in random octets, and those who make them are authenticated: nothing is to be mixed.
 #[derive(Default)]
-struct LowBits(u64);
+struct UlidHasher(u64);
 
-impl Hasher for LowBits {
+impl Hasher for UlidHasher {
     fn write(&mut self, bytes: &[u8]) {
         bytes
             .iter()
@@ -34,7 +34,7 @@ pub(super) struct Shared {
     error: Mutex<Option<StoreError>>,
     /// Messages that were looked up since the last freeze and found in no layer. None of their rows can lie below the
     /// overlay: a row of a message is written only while the message lives.
-    born: Mutex<HashSet<Ulid, BuildHasherDefault<LowBits>>>,
+    born: Mutex<HashSet<Ulid, BuildHasherDefault<UlidHasher>>>,
 }
 
 impl Shared {
@@ -53,21 +53,21 @@ impl Shared {
             .clone()
     }
 
-    pub(super) fn is_born(&self, message: &Ulid) -> bool {
+    pub(super) fn is_new_message(&self, message: &Ulid) -> bool {
         self.born
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .contains(message)
     }
 
-    pub(super) fn note_born(&self, message: Ulid) {
+    pub(super) fn mark_new_message(&self, message: Ulid) {
         self.born
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(message);
     }
 
-    pub(super) fn forget_born(&self) {
+    pub(super) fn clear_new_messages(&self) {
         self.born
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

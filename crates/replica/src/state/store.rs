@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use fjall::{CompressionType, Database, Keyspace, OwnedWriteBatch};
 
-use super::bodies::SegmentLive;
+use super::bodies::SegmentLiveData;
 use super::codec::{self, put_number};
-use super::durable::Durable;
-use super::flush::{Flush, Flushed};
-use super::group::{Fixed, GroupState};
+use super::durable::DurableSummary;
+use super::flush::{CompletedFlush, Flush};
+use super::group::{FixedValues, GroupState};
 use super::index::StoredBodies;
 use super::keyspaces::Keyspaces;
 use super::sweep::Sweep;
@@ -46,7 +46,7 @@ pub struct Store {
     dir: PathBuf,
     pub(super) database: Database,
     pub(super) keyspaces: Keyspaces,
-    durable: Arc<Mutex<Durable>>,
+    durable: Arc<Mutex<DurableSummary>>,
 }
 
 impl Store {
@@ -65,7 +65,7 @@ impl Store {
             reason,
         };
         if dir.is_dir() {
-            journal::believe_only_the_device(&dir)?;
+            journal::sync_and_drop_caches(&dir)?;
             // Before fjall, which throws away what it cannot read.
             journal::check(&dir)?.map_err(lost)?;
         }
@@ -73,15 +73,15 @@ impl Store {
             Err(fjall::Error::JournalRecovery(problem)) => {
                 let cut = journal::cut_torn_batch(&dir)?
                     .map_err(|reason| lost(format!("{problem}; {reason}")))?;
-                tracing::warn!(journal = %cut.path.display(), octets = cut.octets,
+                tracing::warn!(journal = %cut.path.display(), octets = cut.bytes,
                     "cut a torn batch off the metadata journal; Raft replays what it held");
                 database(&dir, &config)
             }
             other => other,
         };
-        let database = database.map_err(|error| StoreError::opening(&dir, error))?;
+        let database = database.map_err(|error| StoreError::from_open_error(&dir, error))?;
         let keyspaces = Keyspaces::open(&database, config.memtable_bytes)
-            .map_err(|error| StoreError::opening(&dir, error))?;
+            .map_err(|error| StoreError::from_open_error(&dir, error))?;
         let store = Store {
             dir,
             database,
@@ -144,14 +144,14 @@ impl Store {
     }
 
     /// What the bodies of one group need of each segment, as of its last flush.
-    pub(super) fn segments_of(&self, group: u32) -> BTreeMap<u64, SegmentLive> {
+    pub(super) fn segments_of(&self, group: u32) -> BTreeMap<u64, SegmentLiveData> {
         let durable = self.durable();
         durable.segments.get(&group).cloned().unwrap_or_default()
     }
 
     /// A snapshot took the place of a group's rows, durably: what was made of them before is to be dropped, and
     /// [`Store::group`] to be asked again.
-    pub fn switched(&self, switched: super::Switched) {
+    pub fn finish_import(&self, switched: super::CompletedImport) {
         let mut durable = self.durable();
         durable.slots.insert(switched.group, switched.slot);
         durable.applied.insert(switched.group, switched.index);
@@ -183,9 +183,9 @@ impl Store {
     }
 
     /// Ends it: drops the frozen overlays and moves on what is durable.
-    pub fn flushed<'a>(
+    pub fn finish_flush<'a>(
         &self,
-        flushed: Flushed,
+        flushed: CompletedFlush,
         groups: impl IntoIterator<Item = &'a mut GroupState>,
     ) {
         let mut done = BTreeSet::new();
@@ -214,8 +214,8 @@ impl Store {
 
     /// What the bodies of all groups need of each segment, as of each group's last flush. A segment that is not named
     /// holds nothing live among entries up to the groups' [`Store::durable_applied`]; later entries may lie in it.
-    pub fn segments_live(&self) -> BTreeMap<u64, SegmentLive> {
-        let mut sum: BTreeMap<u64, SegmentLive> = BTreeMap::new();
+    pub fn segments_live(&self) -> BTreeMap<u64, SegmentLiveData> {
+        let mut sum: BTreeMap<u64, SegmentLiveData> = BTreeMap::new();
         for (segment, live) in self.durable().segments.values().flatten() {
             let total = sum.entry(*segment).or_default();
             total.bytes += live.bytes;
@@ -240,7 +240,7 @@ impl Store {
     /// [`StoreError::Fatal`] when the file system does not tell.
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
         let tables: u64 = self.keyspaces.all().map(Keyspace::disk_space).sum();
-        Ok(tables + journal::blocks(&self.dir)?)
+        Ok(tables + journal::allocated_bytes(&self.dir)?)
     }
 
     /// Where it lies.
@@ -248,8 +248,8 @@ impl Store {
         &self.dir
     }
 
-    fn durable(&self) -> MutexGuard<'_, Durable> {
-        Durable::of(&self.durable)
+    fn durable(&self) -> MutexGuard<'_, DurableSummary> {
+        DurableSummary::lock(&self.durable)
     }
 
     fn load(&self) -> Result<(), StoreError> {
@@ -257,7 +257,7 @@ impl Store {
         let gone = |replica: u32| replicas.get(&replica) == Some(&None);
         let mut durable = self.durable();
         for guard in self.keyspaces.fixed.iter() {
-            let (key, value) = guard.into_inner().map_err(StoreError::of)?;
+            let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             match fixed_key(&key) {
                 Some((replica, FIXED_APPLIED)) if !gone(replica) => {
                     let (index, _) = read_applied(&value)
@@ -280,12 +280,12 @@ impl Store {
             .map(|replica| (slot_of(replica), *replica))
             .collect();
         for guard in self.keyspaces.segments.iter() {
-            let (bytes, value) = guard.into_inner().map_err(StoreError::of)?;
+            let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let parsed = bytes
                 .first_chunk()
                 .map(|slot| u32::from_be_bytes(*slot))
                 .zip(key::parse::<u64>(&bytes));
-            let row = parsed.zip(codec::decode::<SegmentLive>(&value));
+            let row = parsed.zip(codec::decode::<SegmentLiveData>(&value));
             let ((slot, segment), live) =
                 row.ok_or_else(|| StoreError::unreadable("segments", 0, &bytes))?;
             let Some(replica) = of.get(&slot) else {
@@ -345,7 +345,7 @@ fn blob_key(group: u32, part: u16) -> Vec<u8> {
 
 pub(super) fn encode_fixed(
     group: u32,
-    fixed: &Fixed,
+    fixed: &FixedValues,
     table: &Keyspace,
     batch: &mut OwnedWriteBatch,
 ) -> usize {
@@ -381,15 +381,15 @@ pub(super) fn read_applied(value: &[u8]) -> Option<(u64, u64)> {
     Some((from.number()?, from.number()?))
 }
 
-fn read_fixed(group: u32, table: &Keyspace) -> Result<Fixed, StoreError> {
+fn read_fixed(group: u32, table: &Keyspace) -> Result<FixedValues, StoreError> {
     let get = |key: Vec<u8>| {
         table
             .get(&key)
             .map(|value| (key, value))
-            .map_err(StoreError::of)
+            .map_err(StoreError::from_fjall)
     };
     let key = |tag: u8| [&group.to_be_bytes()[..], &[tag]].concat();
-    let mut fixed = Fixed::default();
+    let mut fixed = FixedValues::default();
     if let (key, Some(value)) = get(key(FIXED_APPLIED))? {
         fixed.applied =
             read_applied(&value).ok_or_else(|| StoreError::unreadable("fixed", group, &key))?;

@@ -11,12 +11,12 @@ use fjall::Keyspace;
 pub(super) type Span = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
 /// fjall holds no row of the table outside this span. Rows that a flush is just writing need not be in it: the frozen overlay
-/// answers for them until [`Stored::add`].
-pub(super) struct Stored(Option<(Vec<u8>, Bound<Vec<u8>>)>);
+/// answers for them until [`StoredKeyRange::add`].
+pub(super) struct StoredKeyRange(Option<(Vec<u8>, Bound<Vec<u8>>)>);
 
-impl Stored {
+impl StoredKeyRange {
     /// Looks for the highest key of a group; the first scan finds the lowest.
-    pub(super) fn find(keyspace: &Keyspace, group: u32) -> Stored {
+    pub(super) fn find(keyspace: &Keyspace, group: u32) -> StoredKeyRange {
         let lowest = group.to_be_bytes().to_vec();
         let end = match group.checked_add(1) {
             Some(next) => Bound::Excluded(next.to_be_bytes().to_vec()),
@@ -24,7 +24,7 @@ impl Stored {
         };
         let all: Span = (Bound::Included(lowest.clone()), end.clone());
         let last = keyspace.range::<Vec<u8>, Span>(all).next_back();
-        Stored(match last.map(|guard| guard.key()) {
+        StoredKeyRange(match last.map(|guard| guard.key()) {
             None => None,
             Some(Ok(highest)) => Some((lowest, Bound::Included(highest.to_vec()))),
             // The read that needs these rows tells of the error; those before them can still be salvaged.
@@ -42,7 +42,7 @@ impl Stored {
     }
 
     /// What a scan from `start` on must read, and whether that is the whole span. `None`: nothing.
-    pub(super) fn rest(&self, start: Vec<u8>) -> Option<(Span, bool)> {
+    pub(super) fn range_from(&self, start: Vec<u8>) -> Option<(Span, bool)> {
         let (lowest, end) = self.0.as_ref()?;
         let whole = start <= *lowest;
         let start = if whole { lowest.clone() } else { start };
@@ -51,7 +51,7 @@ impl Stored {
     }
 
     /// A scan of the whole span found this key first, or none.
-    pub(super) fn begins_at(&mut self, first: Option<Vec<u8>>) {
+    pub(super) fn set_first_key(&mut self, first: Option<Vec<u8>>) {
         self.0 = first.zip(self.0.take().map(|(_, end)| end));
     }
 

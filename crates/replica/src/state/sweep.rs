@@ -11,7 +11,7 @@ use super::store::{FIXED_CONF_STATE, FIXED_REPLICA, fixed_key, fixed_tag};
 use super::{Store, StoreError};
 
 /// Rows that one batch removes: a few hundred kilobytes of journal, so that others are not held up.
-const ROWS_AT_ONCE: usize = 4096;
+const ROWS_PER_BATCH: usize = 4096;
 
 /// Values of [`FIXED_REPLICA`] begin so; the version of its placement follows, 8 octets.
 const REPLICA_HERE: u8 = 1;
@@ -37,7 +37,7 @@ impl Store {
     pub fn replicas(&self) -> Result<BTreeMap<u32, Option<u64>>, StoreError> {
         let mut replicas = BTreeMap::new();
         for guard in self.keyspaces.fixed.iter() {
-            let (key, value) = guard.into_inner().map_err(StoreError::of)?;
+            let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             if let Some((replica, FIXED_REPLICA)) = fixed_key(&key) {
                 let made_at = match value.split_first() {
                     Some((&REPLICA_HERE, version)) => Some(
@@ -64,7 +64,7 @@ impl Store {
         let here = [&[REPLICA_HERE][..], &version.to_be_bytes()].concat();
         batch.insert(&self.keyspaces.fixed, key(FIXED_REPLICA), here);
         batch.insert(&self.keyspaces.fixed, key(FIXED_CONF_STATE), conf_state);
-        batch.commit().map_err(StoreError::of)
+        batch.commit().map_err(StoreError::from_fjall)
     }
 
     /// This node does not have the replica any more, durably: late messages must not bring it back. Its rows go with
@@ -72,21 +72,21 @@ impl Store {
     ///
     /// # Errors
     /// As [`super::Flush::run`].
-    pub fn bury(&self, replica: u32) -> Result<(), StoreError> {
+    pub fn mark_removed(&self, replica: u32) -> Result<(), StoreError> {
         let mut batch = self.database.batch().durability(Some(PersistMode::SyncAll));
         let key = fixed_tag(replica, FIXED_REPLICA);
         batch.insert(&self.keyspaces.fixed, key, [REPLICA_GONE]);
-        batch.commit().map_err(StoreError::of)
+        batch.commit().map_err(StoreError::from_fjall)
     }
 }
 
 impl Sweep {
     /// Removes them, in parts; how many there were. Nothing needs to be synced: rows that come back are removed again, and so
-    /// are at the next start those that are left when `must_end` says between two parts that the node closes.
+    /// are at the next start those that are left when `is_cancelled` says between two parts that the node closes.
     ///
     /// # Errors
     /// The store cannot be read or written.
-    pub fn run(self, must_end: impl Fn() -> bool) -> Result<usize, StoreError> {
+    pub fn run(self, is_cancelled: impl Fn() -> bool) -> Result<usize, StoreError> {
         let Keyspaces {
             kept,
             segments,
@@ -100,7 +100,7 @@ impl Sweep {
         let all = replicated.chain(local).chain([(fixed, self.replica)]);
         let mut rows = 0;
         for (keyspace, prefix) in all {
-            if !self.clear(keyspace, prefix, &must_end, &mut rows)? {
+            if !self.clear(keyspace, prefix, &is_cancelled, &mut rows)? {
                 break;
             }
         }
@@ -112,13 +112,13 @@ impl Sweep {
         &self,
         keyspace: &Keyspace,
         prefix: u32,
-        must_end: &impl Fn() -> bool,
+        is_cancelled: &impl Fn() -> bool,
         rows: &mut usize,
     ) -> Result<bool, StoreError> {
         let mut from = Bound::Included(prefix.to_be_bytes().to_vec());
         let end = Bound::Excluded(prefix.saturating_add(1).to_be_bytes().to_vec());
         loop {
-            if must_end() {
+            if is_cancelled() {
                 return Ok(false);
             }
             let mut batch = self.database.batch();
@@ -126,9 +126,9 @@ impl Sweep {
             let mut seen = 0;
             for guard in keyspace
                 .range((from.clone(), end.clone()))
-                .take(ROWS_AT_ONCE)
+                .take(ROWS_PER_BATCH)
             {
-                let key = guard.key().map_err(StoreError::of)?;
+                let key = guard.key().map_err(StoreError::from_fjall)?;
                 seen += 1;
                 if !outlives_rows(&key) || !std::ptr::eq(keyspace, &self.keyspaces.fixed) {
                     batch.remove(keyspace, key.clone());
@@ -136,9 +136,9 @@ impl Sweep {
                 }
                 last = Some(key.to_vec());
             }
-            batch.commit().map_err(StoreError::of)?;
+            batch.commit().map_err(StoreError::from_fjall)?;
             match last {
-                Some(last) if seen == ROWS_AT_ONCE => from = Bound::Excluded(last),
+                Some(last) if seen == ROWS_PER_BATCH => from = Bound::Excluded(last),
                 _ => return Ok(true),
             }
         }

@@ -11,7 +11,7 @@ use super::StoreError;
 use super::codec::{self, Row};
 use super::key::{self, Key};
 use super::shared::Shared;
-use super::stored::{Span, Stored};
+use super::stored::{Span, StoredKeyRange};
 
 /// How a table knows that fjall cannot hold a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(super) enum Kinship {
     /// The table of messages: looks fjall up, and so finds out who is born.
     Message,
     /// Its rows live only while their message does.
-    OfMessage,
+    OwnedByMessage,
     /// Keyed by Raft index: rows are made by the entry of that index.
     Indexed,
     /// Only by a look at fjall.
@@ -74,7 +74,7 @@ pub(super) struct OverlayTable<K, V> {
     /// Nothing lies below: so it is for uploads, held items and the like on most days, and no look is needed.
     empty_below: bool,
     /// Only the flushes of this table put rows there, so it stays true.
-    pub(super) stored: RefCell<Stored>,
+    pub(super) stored: RefCell<StoredKeyRange>,
     shared: Arc<Shared>,
     /// Estimate of the overlay.
     bytes: Cell<usize>,
@@ -91,7 +91,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         let mut table = OverlayTable {
             overlay: RefCell::default(),
             frozen: None,
-            stored: RefCell::new(Stored::find(&keyspace, group)),
+            stored: RefCell::new(StoredKeyRange::find(&keyspace, group)),
             keyspace,
             group,
             kinship,
@@ -134,7 +134,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     }
 
     /// Forgets what was only read: an idle group is not frozen, and its overlay must not grow.
-    pub(super) fn shed(&mut self) {
+    pub(super) fn drop_read_cache(&mut self) {
         self.overlay.get_mut().retain(|_, slot| slot.dirty);
         if self.overlay.get_mut().is_empty() {
             self.bytes.set(0);
@@ -150,16 +150,16 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             return true;
         }
         match self.kinship {
-            Kinship::Message | Kinship::OfMessage => {
-                key.owner().is_some_and(|owner| self.shared.is_born(&owner))
-            }
+            Kinship::Message | Kinship::OwnedByMessage => key
+                .owner()
+                .is_some_and(|owner| self.shared.is_new_message(&owner)),
             Kinship::Indexed => key.index().is_some_and(|index| index > self.floor),
             Kinship::None => false,
         }
     }
 
     /// The overlay says nothing of `key`: whether a layer below may.
-    fn may_lie_below(&self, key: &K) -> bool {
+    fn may_exist_in_lower_layer(&self, key: &K) -> bool {
         if self.is_new(key) {
             return false;
         }
@@ -168,7 +168,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             return slot.row.is_some();
         }
         match self.kinship {
-            Kinship::Message => self.look_below(key).is_some(),
+            Kinship::Message => self.read_from_store(key).is_some(),
             _ => true,
         }
     }
@@ -176,7 +176,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     fn note_absent(&self, key: &K) {
         key.owner()
             .into_iter()
-            .for_each(|message| self.shared.note_born(message));
+            .for_each(|message| self.shared.mark_new_message(message));
     }
 
     fn add_bytes(&self, row: &V) {
@@ -192,7 +192,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
     }
 
     /// Reads fjall, and remembers what is found: most reads come before a write of the same key.
-    fn look_below(&self, key: &K) -> Option<Arc<V>> {
+    fn read_from_store(&self, key: &K) -> Option<Arc<V>> {
         let bytes = key::prefixed(self.group, key);
         let may_hold = self.stored.borrow().may_hold(&bytes);
         let found = match may_hold {
@@ -202,7 +202,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         let found = match found {
             Ok(found) => found,
             Err(error) => {
-                self.shared.fail(StoreError::of(error));
+                self.shared.fail(StoreError::from_fjall(error));
                 return None;
             }
         };
@@ -220,13 +220,13 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         };
         match (&row, self.kinship) {
             (None, Kinship::Message) => self.note_absent(key),
-            (None, Kinship::OfMessage | Kinship::Indexed) => {}
-            _ => self.remember(key, row.clone()),
+            (None, Kinship::OwnedByMessage | Kinship::Indexed) => {}
+            _ => self.cache_read(key, row.clone()),
         }
         row
     }
 
-    fn remember(&self, key: &K, row: Option<Arc<V>>) {
+    fn cache_read(&self, key: &K, row: Option<Arc<V>>) {
         match &row {
             Some(row) => self.add_bytes(row),
             None => self
@@ -261,7 +261,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
         if let Some(slot) = self.frozen.as_ref().and_then(|frozen| frozen.get(key)) {
             return slot.row.clone();
         }
-        self.look_below(key)
+        self.read_from_store(key)
     }
 
     fn put(&mut self, key: K, row: V) {
@@ -273,7 +273,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
             self.remove_bytes(before.as_ref());
             return;
         }
-        let below = self.may_lie_below(&key);
+        let below = self.may_exist_in_lower_layer(&key);
         self.overlay.get_mut().insert(
             key,
             Slot {
@@ -297,7 +297,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
                 self.remove_bytes(before.as_ref());
             }
             Entry::Vacant(_) => {
-                if self.may_lie_below(key) {
+                if self.may_exist_in_lower_layer(key) {
                     self.bytes
                         .set(self.bytes.get() + size_of::<K>() + SLOT_BYTES);
                     let gone = Slot {
@@ -359,7 +359,7 @@ impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
             Some(from) => key::prefixed(table.group, from),
             None => table.group.to_be_bytes().to_vec(),
         };
-        let rest = table.stored.borrow().rest(start);
+        let rest = table.stored.borrow().range_from(start);
         let whole = rest.as_ref().is_some_and(|(_, whole)| *whole);
         let fjall = rest.map(|(span, _)| table.keyspace.range::<Vec<u8>, Span>(span));
         let mut merge = Merge {
@@ -373,7 +373,7 @@ impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
         if whole && table.shared.error().is_none() {
             let first = merge.next.as_ref();
             let first = first.map(|(key, _)| key::prefixed(table.group, key));
-            table.stored.borrow_mut().begins_at(first);
+            table.stored.borrow_mut().set_first_key(first);
         }
         merge
     }
@@ -383,7 +383,7 @@ impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
         self.next = match next.map(|guard| guard.into_inner()) {
             None => None,
             Some(Err(error)) => {
-                self.table.shared.fail(StoreError::of(error));
+                self.table.shared.fail(StoreError::from_fjall(error));
                 None
             }
             Some(Ok((bytes, value))) => match key::parse(&bytes) {

@@ -16,16 +16,16 @@ use tempfile::TempDir;
 use super::*;
 
 /// A store in a directory of its own.
-pub(super) struct Bench {
+pub(super) struct TestStore {
     dir: TempDir,
     store: Option<Store>,
     pub(super) groups: Vec<GroupState>,
 }
 
-impl Bench {
-    pub(super) fn new(groups: u32) -> Bench {
+impl TestStore {
+    pub(super) fn new(groups: u32) -> TestStore {
         let dir = tempfile::tempdir().unwrap();
-        let mut bench = Bench {
+        let mut bench = TestStore {
             dir,
             store: None,
             groups: Vec::new(),
@@ -64,7 +64,7 @@ impl Bench {
         self.store
             .as_ref()
             .unwrap()
-            .flushed(flushed, &mut self.groups);
+            .finish_flush(flushed, &mut self.groups);
         rows
     }
 
@@ -133,11 +133,11 @@ pub(super) fn message(digest: mail::Digest, body: Vec<queue::Extent>) -> queue::
         body,
         items_left: 1,
         is_report: false,
-        ending: queue::Ending::Delivered,
+        ending: queue::MessageOutcome::Delivered,
         origin: std::sync::Arc::default(),
         trace_context: "".into(),
         head: None,
         dsn: None,
-        untold: None,
+        pending_dsn: None,
     }
 }

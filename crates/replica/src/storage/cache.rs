@@ -70,6 +70,6 @@ impl GroupLog {
 
     pub(super) fn uncount(&mut self, context: &Bytes, data: &Bytes) {
         self.cached_bytes -= weight(context, data);
-        self.budget.give_back(weight(context, data));
+        self.budget.release(weight(context, data));
     }
 }

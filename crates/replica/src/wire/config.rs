@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use proto::v1;
-use queue::config::{Audience, Document, Held, Put, Writer};
+use queue::config::{Audience, Document, Put, StoredDocument, Writer};
 
 use super::log::WireError;
 
 // What resources are compiled to must be what the queue takes.
 const _: () = {
-    assert!(resource::document::KEY_OCTETS_MAX == queue::config::KEY_OCTETS_MAX);
-    assert!(resource::document::BODY_OCTETS_MAX == queue::config::BODY_OCTETS_MAX);
+    assert!(resource::document::KEY_BYTES_MAX == queue::config::KEY_BYTES_MAX);
+    assert!(resource::document::BODY_BYTES_MAX == queue::config::BODY_BYTES_MAX);
     assert!(proto::client::PUT_DOCUMENTS_MAX == queue::config::PUT_DOCUMENTS_MAX);
     assert!(proto::client::PUT_OCTETS_MAX == queue::config::PUT_OCTETS_MAX);
     // Digest, generation and what frames key and body are less than 64 octets a document.
@@ -46,7 +46,7 @@ pub fn put_from_wire(wire: v1::PutConfigCommand) -> Result<Put, WireError> {
         deletes: wire.deletes.into_iter().map(Arc::from).collect(),
         complete: wire.complete,
         since: wire.since,
-        digest: thirty_two("digest", &wire.digest)?,
+        digest: to_array_32("digest", &wire.digest)?,
     })
 }
 
@@ -54,7 +54,7 @@ pub fn put_from_wire(wire: v1::PutConfigCommand) -> Result<Put, WireError> {
 ///
 /// # Errors
 /// [`WireError::Field`].
-pub fn put_asked(mut wire: v1::PutConfigCommand) -> Result<Put, WireError> {
+pub fn put_from_request(mut wire: v1::PutConfigCommand) -> Result<Put, WireError> {
     wire.digest = Bytes::new();
     let digest = resource::document::sha256(&wire.encode_to_vec());
     wire.digest = Bytes::copy_from_slice(&digest);
@@ -98,7 +98,7 @@ fn document_from_wire(wire: v1::ConfigDocument) -> Result<Document, WireError> {
         key: wire.key.into(),
         generation: wire.generation,
         audience,
-        sha256: thirty_two("sha256", &wire.sha256)?,
+        sha256: to_array_32("sha256", &wire.sha256)?,
         // A body out of a frame would keep all of the frame.
         body: Bytes::copy_from_slice(&wire.body),
     })
@@ -115,12 +115,12 @@ pub fn audience_to_wire(audience: Audience) -> v1::ConfigAudience {
 }
 
 /// A document's row.
-pub fn held_to_bytes(held: &Held) -> Vec<u8> {
+pub fn held_to_bytes(held: &StoredDocument) -> Vec<u8> {
     let row = v1::ConfigRow {
         document: Some(document_to_wire(&held.document)),
         writer: held.writer.to_string(),
         revision: held.revision,
-        named: held.named,
+        named: held.last_listed,
     };
     row.encode_to_vec()
 }
@@ -129,13 +129,13 @@ pub fn held_to_bytes(held: &Held) -> Vec<u8> {
 ///
 /// # Errors
 /// The row is damaged.
-pub fn held_from_bytes(bytes: &[u8]) -> Result<Held, WireError> {
+pub fn held_from_bytes(bytes: &[u8]) -> Result<StoredDocument, WireError> {
     let row = v1::ConfigRow::decode(bytes)?;
-    Ok(Held {
+    Ok(StoredDocument {
         document: document_from_wire(row.document.unwrap_or_default())?,
         writer: row.writer.into(),
         revision: row.revision,
-        named: row.named,
+        last_listed: row.named,
     })
 }
 
@@ -158,11 +158,11 @@ pub fn writer_from_bytes(bytes: &[u8]) -> Result<Writer, WireError> {
     Ok(Writer {
         revision: row.revision,
         expected: row.expected,
-        digest: thirty_two("digest", &row.digest)?,
+        digest: to_array_32("digest", &row.digest)?,
     })
 }
 
-fn thirty_two(field: &'static str, bytes: &[u8]) -> Result<[u8; 32], WireError> {
+fn to_array_32(field: &'static str, bytes: &[u8]) -> Result<[u8; 32], WireError> {
     let problem = || WireError::Field {
         field,
         problem: format!("has {} octets, 32 are needed", bytes.len()),
@@ -196,16 +196,16 @@ mod tests {
     }
 
     #[test]
-    fn entries_and_rows_survive_their_bytes() {
+    fn entries_and_rows_round_trip() {
         let command = ControlCommand::PutConfig(put().into());
         let entry = crate::wire::control::encode(&command, 5);
         assert_eq!(crate::wire::control::decode(&entry, 3).unwrap(), command);
         assert!(crate::wire::control::decode(&entry, 2).is_err());
-        let held = Held {
+        let held = StoredDocument {
             document: put().upserts.remove(0),
             writer: "w".into(),
             revision: 4,
-            named: 5,
+            last_listed: 5,
         };
         assert_eq!(held_from_bytes(&held_to_bytes(&held)).unwrap(), held);
         let writer = Writer {
@@ -220,20 +220,23 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_is_of_the_content_and_a_body_is_what_is_said_of_it() {
-        let asked = put_asked(put_to_wire(&put())).unwrap();
+    fn request_digest_is_computed_and_body_hash_verified() {
+        let asked = put_from_request(put_to_wire(&put())).unwrap();
         assert_ne!(
             asked.digest,
             put().digest,
             "whoever asks does not choose it"
         );
-        assert_eq!(put_asked(put_to_wire(&put())).unwrap(), asked);
+        assert_eq!(put_from_request(put_to_wire(&put())).unwrap(), asked);
         let mut other = put();
         other.deletes.clear();
-        assert_ne!(put_asked(put_to_wire(&other)).unwrap().digest, asked.digest);
+        assert_ne!(
+            put_from_request(put_to_wire(&other)).unwrap().digest,
+            asked.digest
+        );
         let mut wrong = put_to_wire(&put());
         wrong.upserts[0].body = Bytes::from_static(b"other");
-        let error = put_asked(wrong).unwrap_err().to_string();
+        let error = put_from_request(wrong).unwrap_err().to_string();
         assert!(error.contains("Kind/a/b"), "{error}");
     }
 }

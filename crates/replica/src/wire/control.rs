@@ -10,7 +10,7 @@ use super::log::WireError;
 
 /// The context of an entry of the control group.
 pub fn encode(command: &ControlCommand, cluster_time_ms: u64) -> Bytes {
-    let version = command.since();
+    let version = command.min_version();
     let command = match command {
         ControlCommand::CreateCluster {
             cluster,
@@ -53,8 +53,10 @@ pub fn encode(command: &ControlCommand, cluster_time_ms: u64) -> Bytes {
             voters: voters.iter().copied().collect(),
             leader: *leader,
         }),
-        ControlCommand::Rest { node, rest } => Command::Rest(rest_to_wire(*node, rest)),
-        ControlCommand::EndRest { node } => Command::EndRest(v1::EndRestCommand { node: *node }),
+        ControlCommand::PauseLeadership { node, rest } => Command::Rest(rest_to_wire(*node, rest)),
+        ControlCommand::ResumeLeadership { node } => {
+            Command::EndRest(v1::EndRestCommand { node: *node })
+        }
         ControlCommand::SetVersion { version } => {
             Command::SetVersion(v1::SetVersionCommand { version: *version })
         }
@@ -119,9 +121,9 @@ pub fn decode(context: &[u8], known: u32) -> Result<ControlCommand, WireError> {
         }),
         Command::Rest(r) => {
             let (node, rest) = rest_from_wire(&r);
-            Ok(ControlCommand::Rest { node, rest })
+            Ok(ControlCommand::PauseLeadership { node, rest })
         }
-        Command::EndRest(r) => Ok(ControlCommand::EndRest { node: r.node }),
+        Command::EndRest(r) => Ok(ControlCommand::ResumeLeadership { node: r.node }),
         Command::SetVersion(s) => Ok(ControlCommand::SetVersion { version: s.version }),
         Command::VerifyDigest(v) => Ok(ControlCommand::VerifyDigest {
             from: v.from.as_ref().into(),
@@ -155,7 +157,7 @@ pub fn state_to_bytes(state: &ControlState) -> Bytes {
         joining: state.joining.iter().copied().collect(),
         leaving: state.leaving.iter().copied().collect(),
         resting: state
-            .resting
+            .leadership_pauses
             .iter()
             .map(|(id, r)| rest_to_wire(*id, r))
             .collect(),
@@ -164,7 +166,7 @@ pub fn state_to_bytes(state: &ControlState) -> Bytes {
             .iter()
             .map(|(id, p)| placement_to_wire(*id, p))
             .collect(),
-        placed: state.placed.iter().map(placed_to_wire).collect(),
+        placed: state.placement_counts.iter().map(placed_to_wire).collect(),
         placement_version: state.version,
         first_nodes: state.first_nodes.clone(),
         state_machine: state.state_machine,
@@ -183,9 +185,9 @@ pub fn state_from_bytes(bytes: &[u8]) -> Result<ControlState, WireError> {
         highest_node: row.highest_node,
         joining: row.joining.into_iter().collect(),
         leaving: row.leaving.into_iter().collect(),
-        resting: row.resting.iter().map(rest_from_wire).collect(),
+        leadership_pauses: row.resting.iter().map(rest_from_wire).collect(),
         groups: row.groups.into_iter().map(placement_from_wire).collect(),
-        placed: row
+        placement_counts: row
             .placed
             .iter()
             .map(|p| ((p.group, p.node), p.count))
@@ -218,7 +220,7 @@ fn cluster_to_wire(cluster: &Cluster, initial_nodes: Vec<u64>) -> v1::CreateClus
 
 fn cluster_from_wire(wire: &v1::CreateClusterCommand) -> Result<Cluster, WireError> {
     Ok(Cluster {
-        id: sixteen("cluster_id", &wire.cluster_id)?,
+        id: to_array_16("cluster_id", &wire.cluster_id)?,
         shards: wire.shards,
         replication_factor: wire.replication_factor,
     })
@@ -246,7 +248,7 @@ fn placement_to_wire(group: u32, placement: &Placement) -> v1::PlacementRow {
         version: placement.version,
         voters: placement.voters.iter().copied().collect(),
         leader: placement.leader,
-        before: placement.before.iter().copied().collect(),
+        before: placement.former_peers.iter().copied().collect(),
     }
 }
 
@@ -255,7 +257,7 @@ fn placement_from_wire(wire: v1::PlacementRow) -> (u32, Placement) {
         version: wire.version,
         voters: wire.voters.into_iter().collect(),
         leader: wire.leader,
-        before: wire.before.into_iter().collect(),
+        former_peers: wire.before.into_iter().collect(),
     };
     (wire.group, placement)
 }
@@ -286,7 +288,7 @@ pub fn node_to_wire(node: u64, row: &NodeRow) -> v1::AnnounceNodeCommand {
 /// The incarnation has not 16 octets.
 pub fn node_from_wire(wire: v1::AnnounceNodeCommand) -> Result<(u64, NodeRow), WireError> {
     let row = NodeRow {
-        incarnation: sixteen("incarnation", &wire.incarnation)?,
+        incarnation: to_array_16("incarnation", &wire.incarnation)?,
         peer_address: wire.peer_address.into(),
         client_address: wire.client_address.into(),
         zone: wire.zone.into(),
@@ -295,7 +297,7 @@ pub fn node_from_wire(wire: v1::AnnounceNodeCommand) -> Result<(u64, NodeRow), W
     Ok((wire.node, row))
 }
 
-fn sixteen(field: &'static str, bytes: &[u8]) -> Result<[u8; 16], WireError> {
+fn to_array_16(field: &'static str, bytes: &[u8]) -> Result<[u8; 16], WireError> {
     let problem = || WireError::Field {
         field,
         problem: format!("has {} octets, 16 are needed", bytes.len()),
@@ -308,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_and_state_survive_their_bytes() {
+    fn commands_and_state_round_trip() {
         let cluster = Cluster {
             id: [7; 16],
             shards: 4,
@@ -340,14 +342,14 @@ mod tests {
                 leader: 5,
                 settled: true,
             },
-            ControlCommand::Rest {
+            ControlCommand::PauseLeadership {
                 node: 2,
                 rest: LeadershipPause {
                     process: 3,
                     until_ms: 4,
                 },
             },
-            ControlCommand::EndRest { node: 1 },
+            ControlCommand::ResumeLeadership { node: 1 },
             ControlCommand::RemoveNode { node: 5 },
             ControlCommand::ForgetNode { node: 6 },
             ControlCommand::SetVersion { version: 3 },
@@ -370,13 +372,13 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_does_not_know_documents_halts_at_the_first() {
+    fn entry_from_newer_version_is_rejected() {
         let raise = encode(&ControlCommand::SetVersion { version: 3 }, 1);
         assert!(matches!(
             decode(&raise, 2),
             Err(WireError::Version { found: 3, known: 2 })
         ));
-        let rest = encode(&ControlCommand::EndRest { node: 1 }, 1);
+        let rest = encode(&ControlCommand::ResumeLeadership { node: 1 }, 1);
         assert!(
             decode(&rest, 1).is_ok(),
             "what was there before is readable by whoever was there before"

@@ -116,7 +116,7 @@ pub fn decode_with_offset(context: &[u8], known: u32) -> Result<(LogEntry, i64),
 
 /// Whether an entry with this context brings mail: an append, or a part of a large one. Only the tags are read, as every
 /// follower asks this of every entry with data; what cannot be read counts as mail, and is judged when it is applied.
-pub fn brings_mail(context: &[u8]) -> bool {
+pub fn carries_mail(context: &[u8]) -> bool {
     use prost::encoding::{DecodeContext, decode_key, skip_field};
     let mut rest = context;
     while !rest.is_empty() {

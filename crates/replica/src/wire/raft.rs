@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_peer_may_send_is_refused() {
+    fn local_only_message_types_are_rejected() {
         for kind in [0, 1, 2, 10, 11, 12, 15, 16, 99] {
             let wire = v1::RaftMessage {
                 r#type: kind,

@@ -14,7 +14,7 @@ pub const FORMAT: u32 = 1;
 
 /// A snapshot that the driver has made.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Made {
+pub struct SnapshotMeta {
     /// Names it, here and at the receiver.
     pub id: u64,
     /// The last entry that it contains: durably applied here.
@@ -28,7 +28,7 @@ pub struct Made {
 }
 
 /// The manifest of a snapshot that was made.
-pub fn manifest(made: &Made) -> v1::SnapshotManifest {
+pub fn manifest(made: &SnapshotMeta) -> v1::SnapshotManifest {
     v1::SnapshotManifest {
         format: FORMAT,
         id: made.id,
@@ -55,7 +55,7 @@ pub fn to_raft(manifest: &v1::SnapshotManifest) -> Snapshot {
 ///
 /// # Errors
 /// Its data is no manifest, or one of a format that this program does not know.
-pub fn from_raft(snapshot: &Snapshot) -> Result<Made, WireError> {
+pub fn from_raft(snapshot: &Snapshot) -> Result<SnapshotMeta, WireError> {
     from_manifest(v1::SnapshotManifest::decode(snapshot.get_data())?)
 }
 
@@ -63,7 +63,7 @@ pub fn from_raft(snapshot: &Snapshot) -> Result<Made, WireError> {
 ///
 /// # Errors
 /// Another format.
-pub fn from_manifest(manifest: v1::SnapshotManifest) -> Result<Made, WireError> {
+pub fn from_manifest(manifest: v1::SnapshotManifest) -> Result<SnapshotMeta, WireError> {
     if manifest.format != FORMAT {
         return Err(WireError::Field {
             field: "snapshot.format",
@@ -73,7 +73,7 @@ pub fn from_manifest(manifest: v1::SnapshotManifest) -> Result<Made, WireError> 
             ),
         });
     }
-    Ok(Made {
+    Ok(SnapshotMeta {
         id: manifest.id,
         index: manifest.index,
         term: manifest.term,
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_manifest_survives_raft_and_the_wire() {
-        let made = Made {
+        let made = SnapshotMeta {
             id: 7,
             index: 41,
             term: 3,

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use sasl::Verifier;
 
 use super::{AccountFile, Compiler};
-use crate::account::folded;
+use crate::account::normalize_username;
 use crate::account_claims::SenderDomains;
-use crate::addresses::Addresses;
+use crate::addresses::AddressPattern;
 use crate::encode::{self, AccountSecret};
-use crate::parse::{Document, Place, Resource};
+use crate::parse::{Document, Resource, SourceLocation};
 use crate::wildcard::{EVERY_DOMAIN, wildcards_of};
 
 impl<'a> Compiler<'a> {
@@ -19,10 +19,10 @@ impl<'a> Compiler<'a> {
                 let senders = spec
                     .senders
                     .iter()
-                    .filter_map(|text| Addresses::parse(text).ok());
+                    .filter_map(|text| AddressPattern::parse(text).ok());
                 let tenant = document.tenant.as_str();
                 for sender in senders {
-                    for wildcard in covering(sender.domain()) {
+                    for wildcard in covering_wildcards(sender.domain()) {
                         self.senders.entry((tenant, wildcard)).or_insert(false);
                     }
                     self.senders.insert((tenant, sender.domain().into()), true);
@@ -34,7 +34,8 @@ impl<'a> Compiler<'a> {
     /// An account of the tenant sends from the domain, or from some of those that it stands for.
     pub(super) fn has_account(&self, tenant: &str, declared: &str) -> bool {
         let find = |domain: String| self.senders.get(&(tenant, domain)).copied();
-        find(declared.into()).is_some() || covering(declared).any(|it| find(it) == Some(true))
+        find(declared.into()).is_some()
+            || covering_wildcards(declared).any(|it| find(it) == Some(true))
     }
 
     /// After the domains, whose they are.
@@ -46,7 +47,7 @@ impl<'a> Compiler<'a> {
                 _ => None,
             });
         let domains = SenderDomains::new(domains);
-        let mut names: HashMap<String, &Place> = HashMap::new();
+        let mut names: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
             let Resource::SubmissionAccount(spec) = &document.resource else {
                 continue;
@@ -54,7 +55,7 @@ impl<'a> Compiler<'a> {
             let (place, named) = (&document.place, document.named());
             let secret = AccountSecret::default();
             let username = encode::account_username(named, spec, &secret);
-            if let Some(first) = names.get(&folded(&username)) {
+            if let Some(first) = names.get(&normalize_username(&username)) {
                 let resource = first.resource.as_deref().unwrap_or_default();
                 let text = format!(
                     "`{username}` is the name of {resource} in {} too; write another username here or there",
@@ -62,12 +63,12 @@ impl<'a> Compiler<'a> {
                 );
                 self.problems.push(place.problem("spec.username", text));
             } else {
-                names.insert(folded(&username), place);
+                names.insert(normalize_username(&username), place);
             }
             let compiled = encode::submission_account(named, spec, &secret);
             let compiled = self.faults(place, compiled);
             self.compiled.documents.extend(compiled);
-            if !can_prove_either(&spec.verifiers) {
+            if !verifiers_share_salt(&spec.verifiers) {
                 let text = "it is hashed with another salt or other iterations than the first, so clients that log in by SCRAM are refused \
                             with this password; `postroad account password` makes two that go together";
                 let problem = place.problem("spec.verifiers[1]", text);
@@ -95,12 +96,12 @@ impl<'a> Compiler<'a> {
 }
 
 /// The wildcards that cover a domain.
-fn covering(domain: &str) -> impl Iterator<Item = String> {
+fn covering_wildcards(domain: &str) -> impl Iterator<Item = String> {
     wildcards_of(domain).chain([EVERY_DOMAIN.to_owned()])
 }
 
 /// Clients that prove a password hash it as they are told before they say which one they have.
-fn can_prove_either(verifiers: &[String]) -> bool {
+fn verifiers_share_salt(verifiers: &[String]) -> bool {
     let verifiers = verifiers.iter().map(|text| text.parse::<Verifier>());
     let verifiers: Vec<Verifier> = verifiers.flatten().collect();
     verifiers.windows(2).all(|two| two[0].shares_salt(&two[1]))

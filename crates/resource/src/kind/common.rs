@@ -82,7 +82,7 @@ pub struct Template {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct Condition {
-    /// Type of the condition: `Ready`, `Accepted`, …
+    /// Type of the condition: `Ready`, `AcceptanceInfo`, …
     #[serde(rename = "type")]
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 316)))]
     pub type_: String,

@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use mail::Mailbox;
-use resource::encode::{AccountSecret, Named, account_username, submission_account, token_issuer};
+use resource::encode::{
+    AccountSecret, ResourceId, account_username, submission_account, token_issuer,
+};
 use resource::{
     Account, AccountClaim, Catalog, Compiled, DocumentKind, Documents, SenderDomains,
-    SubmissionAccountSpec, compile_dir, judge_accounts,
+    SubmissionAccountSpec, compile_dir, validate_accounts,
 };
 use sasl::Verifier;
 
 fn verifier(password: &str) -> String {
-    Verifier::of_password(password, [7; 16]).to_string()
+    Verifier::from_password(password, [7; 16]).to_string()
 }
 
 fn account(namespace: &str, name: &str, spec: &str) -> String {
@@ -83,7 +85,7 @@ fn an_account_logs_in_by_its_name_in_any_letter_case() {
 }
 
 #[test]
-fn an_account_sends_from_what_is_its_own_and_its_tenants() {
+fn account_sends_only_from_its_senders_and_tenant_domains() {
     for (senders, address, may) in [
         ("[shop.example]", "ann@shop.example", true),
         ("[shop.example]", "Ann@SHOP.example", true),
@@ -115,7 +117,7 @@ fn an_account_may_be_bound_to_networks() {
     let from = |spec: &str, client: Option<&str>| {
         let catalog = with(spec).unwrap();
         let account: &Arc<Account> = catalog.account("ann@shop").expect("it is there");
-        account.may_come_from(client.map(|client| client.parse().expect("an address")))
+        account.may_log_in_from(client.map(|client| client.parse().expect("an address")))
     };
     let bound = "{senders: [shop.example], networks: [10.0.0.0/8]}";
     assert!(from(bound, Some("::ffff:10.1.2.3")));
@@ -124,7 +126,7 @@ fn an_account_may_be_bound_to_networks() {
 }
 
 #[test]
-fn what_is_wrong_with_an_account_is_said_with_what_to_do() {
+fn account_errors_suggest_a_fix() {
     for (spec, text) in [
         ("{}", "spec.senders: missing; name the domains or addresses"),
         (
@@ -159,16 +161,16 @@ fn what_is_wrong_with_an_account_is_said_with_what_to_do() {
             "write Active or Suspended",
         ),
     ] {
-        let said = with(spec).unwrap_err();
-        assert!(said.contains(text), "{spec}: {said}");
+        let output = with(spec).unwrap_err();
+        assert!(output.contains(text), "{spec}: {output}");
     }
-    let said = compile(&account("shop", "ann", "{senders: [shop.example]}")).unwrap_err();
-    assert!(said.contains("spec.verifiers: missing"), "{said}");
+    let output = compile(&account("shop", "ann", "{senders: [shop.example]}")).unwrap_err();
+    assert!(output.contains("spec.verifiers: missing"), "{output}");
 }
 
 /// Each as people may write it who look for the place of a password.
 #[test]
-fn a_password_in_the_wrong_place_is_not_repeated() {
+fn misplaced_password_is_not_echoed() {
     for spec in [
         "{verifiers: hunter2}",
         "{verifiers: [hunter2]}",
@@ -183,11 +185,11 @@ fn a_password_in_the_wrong_place_is_not_repeated() {
         "\n  password: *hunter2",
         "\n  verifiers:\n  - `hunter2",
     ] {
-        let said = compile(&account("shop", "ann", spec)).unwrap_err();
-        assert!(!said.contains("hunter2"), "{spec}: {said}");
+        let output = compile(&account("shop", "ann", spec)).unwrap_err();
+        assert!(!output.contains("hunter2"), "{spec}: {output}");
     }
-    let said = compile(&account("shop", "ann", "{password: hunter2}")).unwrap_err();
-    assert!(said.contains("write secretName: NAME"), "{said}");
+    let output = compile(&account("shop", "ann", "{password: hunter2}")).unwrap_err();
+    assert!(output.contains("write secretName: NAME"), "{output}");
 }
 
 #[test]
@@ -198,15 +200,15 @@ fn two_accounts_of_one_name_are_an_error_that_names_both() {
     );
     let first = account("shop", "one", &spec);
     let second = account("shop", "two", &spec.replace("NAME", "name"));
-    let said = compile(&(domains() + &first + &second)).unwrap_err();
+    let output = compile(&(domains() + &first + &second)).unwrap_err();
     assert!(
-        said.contains("(SubmissionAccount shop/two): spec.username: `name` is the name of SubmissionAccount shop/one in a.yaml, line "),
-        "{said}"
+        output.contains("(SubmissionAccount shop/two): spec.username: `name` is the name of SubmissionAccount shop/one in a.yaml, line "),
+        "{output}"
     );
 }
 
 #[test]
-fn passwords_in_files_are_named_and_nobody_logs_in_before_they_are_read() {
+fn account_has_no_verifiers_until_password_file_is_read() {
     let ann = account("shop", "ann", "{secretName: ann, senders: [shop.example]}");
     let mut compiled = compile(&(domains() + &ann)).unwrap();
     let before = compiled.catalog();
@@ -224,9 +226,9 @@ fn passwords_in_files_are_named_and_nobody_logs_in_before_they_are_read() {
     );
     let secret = AccountSecret {
         username: Some("shop-mailer".into()),
-        verifiers: vec![Verifier::of_password("pencil", [7; 16])],
+        verifiers: vec![Verifier::from_password("pencil", [7; 16])],
     };
-    let named = Named {
+    let named = ResourceId {
         namespace: &file.namespace,
         name: &file.name,
         generation: 0,
@@ -271,16 +273,17 @@ fn two_passwords_that_scram_cannot_tell_apart_are_warned_of() {
         let warnings = compiled.warnings.iter().map(ToString::to_string);
         warnings.collect::<Vec<String>>()
     };
-    assert_eq!(warnings(Verifier::of_password("old", [7; 16])), [""; 0]);
-    let said = warnings(Verifier::of_password("old", [8; 16]));
+    assert_eq!(warnings(Verifier::from_password("old", [7; 16])), [""; 0]);
+    let output = warnings(Verifier::from_password("old", [8; 16]));
     assert!(
-        said.len() == 1 && said[0].contains("spec.verifiers[1]: it is hashed with another salt"),
-        "{said:?}"
+        output.len() == 1
+            && output[0].contains("spec.verifiers[1]: it is hashed with another salt"),
+        "{output:?}"
     );
 }
 
 #[test]
-fn on_kubernetes_the_older_account_has_a_name_and_nobody_takes_anothers() {
+fn older_account_wins_username_and_squatting_is_rejected() {
     let spec = |senders: &str| -> SubmissionAccountSpec {
         serde_json::from_str(&format!("{{\"senders\": [{senders}]}}")).unwrap()
     };
@@ -321,11 +324,11 @@ fn on_kubernetes_the_older_account_has_a_name_and_nobody_takes_anothers() {
         claim("bank", "f", 1, "x@shop.example"),
         claim("shop", "g", 10, "g@shop"),
     ];
-    let judged = judge_accounts(&domains, &claims);
-    let said = |n: usize| -> Vec<String> {
+    let judged = validate_accounts(&domains, &claims);
+    let output = |n: usize| -> Vec<String> {
         let refusals = judged[n].iter();
         refusals
-            .map(|one| format!("{} {}: {one}", one.keeps_from_nodes(), one.field()))
+            .map(|one| format!("{} {}: {one}", one.blocks_publishing(), one.field()))
             .collect()
     };
     for (n, texts) in [
@@ -358,14 +361,14 @@ fn on_kubernetes_the_older_account_has_a_name_and_nobody_takes_anothers() {
             &["true spec.serviceAccountName: ServiceAccount web logs in as shop/d already"],
         ),
     ] {
-        let said = said(n);
-        let fits = said
+        let output = output(n);
+        let fits = output
             .iter()
             .zip(texts)
-            .all(|(said, text)| said.starts_with(text));
-        assert!(fits && said.len() == texts.len(), "{n}: {said:#?}");
+            .all(|(output, text)| output.starts_with(text));
+        assert!(fits && output.len() == texts.len(), "{n}: {output:#?}");
     }
-    let named = Named {
+    let named = ResourceId {
         namespace: "shop",
         name: "ann",
         generation: 1,
@@ -380,7 +383,7 @@ const JWKS: &str = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, {"k
 
 #[test]
 fn a_service_account_logs_in_by_its_name_and_an_issuers_tokens() {
-    let named = |name| Named {
+    let named = |name| ResourceId {
         namespace: "shop",
         name,
         generation: 1,
@@ -391,11 +394,13 @@ fn a_service_account_logs_in_by_its_name_and_an_issuers_tokens() {
     let issuer = token_issuer(named("postroad"), "https://kubernetes.test", JWKS).unwrap();
     let mut node = Documents::default();
     let documents = [account, issuer].map(|document| (document.key, document.body));
-    assert_eq!(node.take(documents, []), []);
+    assert_eq!(node.apply_changes(documents, []), []);
     let catalog = node.catalog(&Catalog::default());
-    let found = catalog.account_of("shop", "web").expect("it is there");
+    let found = catalog
+        .account_by_service_account("shop", "web")
+        .expect("it is there");
     assert_eq!(&*found.username, "shop-web@shop");
-    assert!(catalog.account_of("bank", "web").is_none());
+    assert!(catalog.account_by_service_account("bank", "web").is_none());
     let issuer = catalog.token_issuer().expect("it is there");
     assert_eq!(&*issuer.issuer, "https://kubernetes.test");
     for (issuer, jwks) in [("a", "{}"), ("a", r#"{"keys": []}"#), ("", JWKS)] {
@@ -404,10 +409,10 @@ fn a_service_account_logs_in_by_its_name_and_an_issuers_tokens() {
             "{jwks}"
         );
     }
-    let said = compile(&account_text(
+    let output = compile(&account_text(
         "{serviceAccountName: web, senders: [shop.example]}",
     ));
-    assert!(said.unwrap_err().contains("on Kubernetes only"));
+    assert!(output.unwrap_err().contains("on Kubernetes only"));
 }
 
 fn account_text(spec: &str) -> String {
@@ -415,7 +420,7 @@ fn account_text(spec: &str) -> String {
 }
 
 #[test]
-fn a_name_may_go_from_one_account_to_another_and_has_one_at_a_time() {
+fn username_can_move_between_accounts_but_stays_unique() {
     let documents = |text: &str| {
         let compiled = compile(&(domains() + text)).unwrap().documents;
         let accounts = compiled.into_iter();
@@ -430,10 +435,10 @@ fn a_name_may_go_from_one_account_to_another_and_has_one_at_a_time() {
     };
     let mut node = Documents::default();
     assert_eq!(
-        node.take(documents(&(with("a", "one") + &with("b", "two"))), []),
+        node.apply_changes(documents(&(with("a", "one") + &with("b", "two"))), []),
         []
     );
-    let rejected = node.take(documents(&with("b", "One")), []);
+    let rejected = node.apply_changes(documents(&with("b", "One")), []);
     assert_eq!(rejected.len(), 1);
     assert!(
         rejected[0].1.contains("SubmissionAccount/shop/a"),
@@ -446,7 +451,7 @@ fn a_name_may_go_from_one_account_to_another_and_has_one_at_a_time() {
     };
     assert!(logs_in(&node, "one", "a") && logs_in(&node, "two", "b"));
     assert_eq!(
-        node.take(documents(&(with("a", "two") + &with("b", "one"))), []),
+        node.apply_changes(documents(&(with("a", "two") + &with("b", "one"))), []),
         []
     );
     assert!(logs_in(&node, "one", "b") && logs_in(&node, "two", "a"));

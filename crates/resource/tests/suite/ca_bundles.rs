@@ -1,6 +1,6 @@
 //! Whose certificates are trusted for which server, and for how long.
 
-use resource::encode::{Named, ca_bundle};
+use resource::encode::{ResourceId, ca_bundle};
 use resource::{CaBundle, Catalog, Documents, Route, retire};
 use serde_json::{Value, json};
 
@@ -60,7 +60,7 @@ fn secrets_of_the_same_name_stay_in_their_namespaces() {
 }
 
 #[test]
-fn a_bundle_that_would_not_be_used_or_is_of_another_namespace_is_refused() {
+fn unused_or_cross_namespace_bundle_is_rejected() {
     for (kind, spec) in [
         (
             "RelayDomain",
@@ -72,10 +72,10 @@ fn a_bundle_that_would_not_be_used_or_is_of_another_namespace_is_refused() {
         ),
     ] {
         assert!(create(kind, spec.clone()).contains("caSecretName needs"));
-        let said = compile(&[(kind, "a", spec)]).unwrap_err().to_string();
+        let error_text = compile(&[(kind, "a", spec)]).unwrap_err().to_string();
         assert!(
-            said.contains("caSecretName: the server's certificate"),
-            "{said}"
+            error_text.contains("caSecretName: the server's certificate"),
+            "{error_text}"
         );
     }
     for (kind, spec) in [
@@ -85,8 +85,11 @@ fn a_bundle_that_would_not_be_used_or_is_of_another_namespace_is_refused() {
         ),
         ("DeliveryPool", json!({"egress": {"caSecretName": "../ca"}})),
     ] {
-        let said = compile(&[(kind, "a", spec)]).unwrap_err().to_string();
-        assert!(said.contains("caSecretName: this is no name"), "{said}");
+        let error_text = compile(&[(kind, "a", spec)]).unwrap_err().to_string();
+        assert!(
+            error_text.contains("caSecretName: this is no name"),
+            "{error_text}"
+        );
     }
     assert_eq!(
         create("DeliveryPool", pool_with(server("Implicit", "ca"))),
@@ -100,14 +103,17 @@ fn waiting_mail_keeps_the_bundles_of_a_removed_domain() {
     spec["inbound"] = json!({"targets": [server("Required", "in")]});
     let resources = [("RelayDomain", "shop", spec)];
     let before = catalog(&resources);
-    let after = Catalog::default().after(&before, 1);
+    let after = Catalog::default().carry_over_from(&before, 1);
     assert_eq!(trusted(&after, "shop.example"), Some(bundle("shop")));
     assert_eq!(trusted(&after, "c.example"), Some(bundle("shop")));
 
     // Removing a Secret that is still named revokes it.
     let mut compiled = compile(&resources).unwrap();
     assert_eq!(
-        trusted(&compiled.catalog().after(&after, 2), "shop.example"),
+        trusted(
+            &compiled.catalog().carry_over_from(&after, 2),
+            "shop.example"
+        ),
         None
     );
 
@@ -128,7 +134,7 @@ fn edges_trust_the_bundle_of_an_applied_pool_until_it_is_deleted() {
         .unwrap()
         .pool_documents;
     for namespace in ["mail", "shop"] {
-        let of = Named {
+        let of = ResourceId {
             namespace,
             name: "ca",
             generation: 0,
@@ -137,11 +143,11 @@ fn edges_trust_the_bundle_of_an_applied_pool_until_it_is_deleted() {
     }
     let mut node = Documents::default();
     assert!(
-        node.take(sent.into_iter().map(|one| (one.key, one.body)), [])
+        node.apply_changes(sent.into_iter().map(|one| (one.key, one.body)), [])
             .is_empty()
     );
     let trusted = |node: &Documents| node.catalog(&Catalog::default()).pool_ca_bundles();
     assert_eq!(trusted(&node), [bundle("mail")]);
-    node.take([], ["CaBundle/mail/ca".parse().unwrap()]);
+    node.apply_changes([], ["CaBundle/mail/ca".parse().unwrap()]);
     assert!(trusted(&node).is_empty());
 }

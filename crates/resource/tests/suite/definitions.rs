@@ -11,7 +11,7 @@ use resource::{
 use serde_json::{Value, json};
 
 /// Client-side apply keeps the whole object in an annotation of 262,144 octets; a fifth of that is a sane definition.
-const DEFINITION_OCTETS_MAX: usize = 60_000;
+const DEFINITION_BYTES_MAX: usize = 60_000;
 
 /// By kind. Deriving them takes longer than any test here.
 static SCHEMAS: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
@@ -26,7 +26,7 @@ fn schema(kind: &str) -> &'static Value {
 }
 
 /// What the API server does before it validates.
-fn fill_in(schema: &Value, value: &mut Value) {
+fn apply_defaults(schema: &Value, value: &mut Value) {
     if let (Some(properties), Value::Object(map)) = (schema["properties"].as_object(), &mut *value)
     {
         for (name, schema) in properties {
@@ -34,19 +34,19 @@ fn fill_in(schema: &Value, value: &mut Value) {
                 map.insert(name.clone(), schema["default"].clone());
             }
             if let Some(value) = map.get_mut(name) {
-                fill_in(schema, value);
+                apply_defaults(schema, value);
             }
         }
     }
     if let Value::Array(list) = value {
         list.iter_mut()
-            .for_each(|one| fill_in(&schema["items"], one));
+            .for_each(|one| apply_defaults(&schema["items"], one));
     }
 }
 
 pub fn object(kind: &str, name: &str, spec: Value) -> Value {
     let mut object = json!({"metadata": {"name": name}, "spec": spec});
-    fill_in(schema(kind), &mut object);
+    apply_defaults(schema(kind), &mut object);
     object
 }
 
@@ -68,7 +68,7 @@ fn update(kind: &str, old: Value, new: Value) -> String {
 }
 
 #[test]
-fn what_the_api_server_fills_in_is_what_files_get() {
+fn api_server_and_file_defaults_match() {
     macro_rules! same {
         ($spec:ty, $kind:literal, $written:expr) => {
             let written: Value = $written;
@@ -169,7 +169,7 @@ fn the_defaults_pass_their_own_rules() {
 }
 
 #[test]
-fn rules_refuse_with_what_to_do() {
+fn validation_rules_suggest_a_fix() {
     for (kind, spec, text) in [
         (
             "QueuePool",
@@ -317,10 +317,10 @@ fn rules_refuse_with_what_to_do() {
             "certificate was verified",
         ),
     ] {
-        let said = create(kind, spec.clone());
+        let errors_text = create(kind, spec.clone());
         assert!(
-            said.contains(text),
-            "{kind} {spec}: {said:?} instead of {text:?}"
+            errors_text.contains(text),
+            "{kind} {spec}: {errors_text:?} instead of {text:?}"
         );
     }
     let long = object("RelayCluster", &"a".repeat(41), json!({}));
@@ -328,7 +328,7 @@ fn rules_refuse_with_what_to_do() {
 }
 
 #[test]
-fn what_is_for_ever_cannot_be_changed() {
+fn immutable_fields_cannot_be_changed() {
     let key = |revoked: bool| json!({"domainRef": {"name": "a"}, "domain": "a.example", "selector": "s", "algorithm": "Ed25519", "secretName": "x", "source": "Generated", "revoked": revoked});
     for (kind, old, new, text) in [
         (
@@ -363,10 +363,10 @@ fn what_is_for_ever_cannot_be_changed() {
         ),
         ("DkimKey", key(true), key(false), "stays revoked"),
     ] {
-        let said = update(kind, old.clone(), new.clone());
+        let errors_text = update(kind, old.clone(), new.clone());
         assert!(
-            said.contains(text),
-            "{kind} {old} to {new}: {said:?} instead of {text:?}"
+            errors_text.contains(text),
+            "{kind} {old} to {new}: {errors_text:?} instead of {text:?}"
         );
     }
     assert_eq!(
@@ -417,7 +417,7 @@ fn a_new_cluster_or_pool_is_marked_as_not_observed() {
 }
 
 #[test]
-fn a_size_that_volumes_cannot_reach_can_be_taken_back() {
+fn failed_volume_expansion_can_be_reverted() {
     let mut old = object("QueuePool", "a", json!({"storage": {"size": "30Ti"}}));
     old["status"]["conditions"] = json!([{"type": "Ready", "reason": "VolumeCannotGrow"}]);
     let new = object("QueuePool", "a", json!({}));
@@ -428,8 +428,8 @@ fn a_size_that_volumes_cannot_reach_can_be_taken_back() {
 fn definitions_are_small_and_bounded() {
     for crd in crds() {
         let kind = crd.spec.names.kind.clone();
-        let octets = serde_json::to_string(&crd).unwrap().len();
-        assert!(octets < DEFINITION_OCTETS_MAX, "{kind}: {octets} octets");
+        let size = serde_json::to_string(&crd).unwrap().len();
+        assert!(size < DEFINITION_BYTES_MAX, "{kind}: {size} octets");
         let mut found = Vec::new();
         for part in ["spec", "status"] {
             faults(part, &schema(&kind)["properties"][part], &mut found);
@@ -439,7 +439,7 @@ fn definitions_are_small_and_bounded() {
 }
 
 #[test]
-fn a_domain_is_one_or_all_below_one_or_for_outbound_every_one() {
+fn domain_pattern_allows_names_and_wildcards() {
     let outbound = json!({"networks": ["10.0.0.0/8"]});
     let pattern =
         schema("RelayDomain")["properties"]["spec"]["properties"]["domain"]["pattern"].clone();
@@ -476,12 +476,15 @@ fn a_domain_is_one_or_all_below_one_or_for_outbound_every_one() {
         ),
         ""
     );
-    let said = create("RelayDomain", json!({"domain": "*", "inbound": {}}));
-    assert!(said.contains("open relay"), "{said}");
+    let errors_text = create("RelayDomain", json!({"domain": "*", "inbound": {}}));
+    assert!(errors_text.contains("open relay"), "{errors_text}");
     let imported =
         json!({"dkim": {"mode": "Imported", "keys": [{"selector": "s", "secretName": "k"}]}});
-    let said = create("RelayDomain", json!({"domain": "*", "outbound": imported}));
-    assert!(said.contains("no key signs for every domain"), "{said}");
+    let errors_text = create("RelayDomain", json!({"domain": "*", "outbound": imported}));
+    assert!(
+        errors_text.contains("no key signs for every domain"),
+        "{errors_text}"
+    );
 }
 
 #[test]

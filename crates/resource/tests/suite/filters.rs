@@ -22,7 +22,7 @@ fn compile(kind: &str, spec: &str) -> Result<Compiled, String> {
 /// What a node makes of a document that comes through the queue.
 fn read(document: &Document, body: &[u8]) -> Catalog {
     let mut documents = Documents::default();
-    let rejected = documents.take([(document.key.clone(), body.to_vec().into())], []);
+    let rejected = documents.apply_changes([(document.key.clone(), body.to_vec().into())], []);
     assert!(rejected.is_empty(), "{rejected:?}");
     documents.catalog(&Catalog::default())
 }
@@ -61,7 +61,7 @@ fn verification_reaches_nodes_as_it_is_written() {
 }
 
 #[test]
-fn documents_of_older_and_of_later_programs_mean_report() {
+fn missing_or_unknown_verification_mode_means_report() {
     // Domain, tenant, and `inbound` with its class: all that a program without the field writes.
     let older = b"\x0a\x09a.example\x12\x07default\x1a\x09\x0a\x07default";
     for inbound in ["{}", "{verification: Report}"] {
@@ -152,7 +152,7 @@ fn milters_keep_their_order_and_defer_by_default() {
 }
 
 #[test]
-fn the_error_codes_of_a_block_list_list_nobody() {
+fn block_list_error_codes_are_not_listings() {
     let edge = edge(
         "{blockLists: [{zone: BL.example.}, {zone: bl.example, action: Mark, answers: [127.0.0.1, 127.0.0.10]}]}",
     );
@@ -172,19 +172,19 @@ fn the_error_codes_of_a_block_list_list_nobody() {
         ("127.255.255.254", [false, false]),
         ("192.0.2.1", [false, false]),
     ] {
-        let found = [usual, named].map(|list| list.lists(answer.parse().unwrap()));
+        let found = [usual, named].map(|list| list.is_listing(answer.parse().unwrap()));
         assert_eq!(found, listed, "{answer}");
     }
 }
 
 #[test]
-fn what_cannot_be_meant_is_an_error_with_its_field() {
+fn invalid_filter_settings_name_their_field() {
     let refused = |spec: &str, text: &str| {
         let error = compile("EdgePool", spec).expect_err(spec);
         assert!(error.contains(text), "{spec}: {error}");
     };
     let milter = |address: &str| format!("{{milters: [{{name: a, address: '{address}'}}]}}");
-    let socket = |octets: usize| format!("unix:/{}", "a".repeat(octets - 1));
+    let socket = |length: usize| format!("unix:/{}", "a".repeat(length - 1));
     assert!(compile("EdgePool", &milter(&socket(107))).is_ok());
     for address in [
         "rspamd",
@@ -263,8 +263,8 @@ fn an_api_server_fills_in_the_same_defaults_and_refuses_the_same_mistakes() {
         ("blockLists", lists("10.0.0.2"), "in 127.0.0.0/8"),
         ("blockLists", lists("127.0.0"), "in 127.0.0.0/8"),
     ] {
-        let said = create("EdgePool", pool(field, value));
-        assert!(said.contains(text), "{text}: {said}");
+        let errors_text = create("EdgePool", pool(field, value));
+        assert!(errors_text.contains(text), "{text}: {errors_text}");
     }
     let stored = object("DeliveryPool", "a", json!({}));
     assert_eq!(

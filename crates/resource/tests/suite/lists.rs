@@ -1,16 +1,16 @@
 //! `signHeaders` of a domain and `mtaStsExceptions` of a pool.
 
-use resource::{Compiled, Invalid};
+use resource::{Compiled, InvalidResources};
 use serde_json::{Value, json};
 
 use crate::logins::compile;
 
-fn signing(names: Value) -> Result<Compiled, Invalid> {
+fn signing(names: Value) -> Result<Compiled, InvalidResources> {
     let spec = json!({"domain": "shop.example", "outbound": {"dkim": {"signHeaders": names}}});
     compile(&[("RelayDomain", "shop", spec)])
 }
 
-fn excepting(domains: Value) -> Result<Compiled, Invalid> {
+fn excepting(domains: Value) -> Result<Compiled, InvalidResources> {
     compile(&[("DeliveryPool", "mail", json!({"mtaStsExceptions": domains}))])
 }
 
@@ -39,8 +39,11 @@ fn header_fields_that_would_break_the_signature_are_refused() {
         (json!(["x".repeat(77)]), "[0]: invalid header field name"),
         (json!(many), ": 33 entries; at most 32"),
     ] {
-        let said = signing(names).unwrap_err().to_string();
-        assert!(said.contains(&format!("signHeaders{error}")), "{said}");
+        let error_text = signing(names).unwrap_err().to_string();
+        assert!(
+            error_text.contains(&format!("signHeaders{error}")),
+            "{error_text}"
+        );
     }
 }
 
@@ -54,7 +57,7 @@ fn exceptions_from_mta_sts_are_normalized_domain_names() {
         json!(["*.a.example"]),
         json!(vec!["a.example"; 101]),
     ] {
-        let said = excepting(bad).unwrap_err().to_string();
-        assert!(said.contains("spec.mtaStsExceptions"), "{said}");
+        let error_text = excepting(bad).unwrap_err().to_string();
+        assert!(error_text.contains("spec.mtaStsExceptions"), "{error_text}");
     }
 }

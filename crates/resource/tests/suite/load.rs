@@ -6,8 +6,8 @@ use mail::Mailbox;
 use prost::Message;
 use resource::document::DomainBody;
 use resource::{
-    Catalog, ClientAddress, Host, Reach, Route, SmartHost, SmartHostLimits, Target, TlsPolicy,
-    compile_dir, load_dir,
+    Catalog, ClientAddress, Host, RecipientDisposition, Route, SmartHost, SmartHostLimits, Target,
+    TlsPolicy, compile_dir, load_dir,
 };
 
 const GOOD: &str = "\
@@ -205,26 +205,26 @@ fn a_cluster_binds_networks_and_sets_retry() {
 }
 
 #[test]
-fn a_relay_for_tests_delivers_to_whom_it_may() {
+fn delivery_rules_restrict_and_redirect_recipients() {
     let reach = |delivery: &str, to: &str| {
         let cluster = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: postroad}}\nspec: {{delivery: {delivery}}}\n"
         );
         let catalog = load(&[("cluster.yaml", &cluster)]).unwrap();
-        catalog.reach(&Mailbox::parse(to, true).unwrap())
+        catalog.recipient_disposition(&Mailbox::parse(to, true).unwrap())
     };
-    let redirected = || Reach::Redirected("qa@shop.example".into());
+    let redirected = || RecipientDisposition::Redirected("qa@shop.example".into());
     let own = "{onlyTo: [shop.example, ann@else.example]}";
     let all = "{redirectTo: qa@Shop.example}";
     let both = "{onlyTo: ['*.shop.example'], redirectTo: qa@shop.example}";
     for (delivery, to, expected) in [
-        ("{}", "bob@else.example", Reach::Open),
-        (own, "bob@shop.example", Reach::Open),
-        (own, "Ann@else.example", Reach::Open),
-        (own, "bob@else.example", Reach::Closed),
+        ("{}", "bob@else.example", RecipientDisposition::Open),
+        (own, "bob@shop.example", RecipientDisposition::Open),
+        (own, "Ann@else.example", RecipientDisposition::Open),
+        (own, "bob@else.example", RecipientDisposition::Bounce),
         (all, "bob@else.example", redirected()),
-        (all, "qa@shop.example", Reach::Open),
-        (both, "bob@eu.shop.example", Reach::Open),
+        (all, "qa@shop.example", RecipientDisposition::Open),
+        (both, "bob@eu.shop.example", RecipientDisposition::Open),
         (both, "bob@shop.example", redirected()),
     ] {
         assert_eq!(reach(delivery, to), expected, "{delivery} {to}");
@@ -232,7 +232,7 @@ fn a_relay_for_tests_delivers_to_whom_it_may() {
 }
 
 #[test]
-fn a_server_that_speaks_lmtp_is_none_to_an_older_program() {
+fn lmtp_target_has_port_zero_for_older_nodes() {
     let domain = |port: &str| {
         domain_with(&format!(
             "{{domain: a.example, inbound: {{targets: [{{host: a.test, protocol: LMTP{port}}}]}}}}"
@@ -265,7 +265,7 @@ fn an_unknown_field_is_named_with_its_path() {
 }
 
 #[test]
-fn values_are_refused_with_what_to_write() {
+fn invalid_values_suggest_a_fix() {
     let at = "d.yaml, line 4 (RelayDomain default/d): ";
     for (spec, text) in [
         (
@@ -315,7 +315,7 @@ fn a_domain_declared_twice_names_both_files() {
 }
 
 #[test]
-fn documents_that_are_no_resources_are_refused_and_the_rest_is_still_read() {
+fn invalid_documents_do_not_stop_parsing() {
     let text = "apiVersion: v1\nkind: Secret\nmetadata: {name: s}\n---\nkind: [\n---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomian\nmetadata: {name: s}\n";
     let error = load(&[("x.yaml", text)]).unwrap_err();
     let lines: Vec<&str> = error.lines().collect();
@@ -335,7 +335,7 @@ fn documents_that_are_no_resources_are_refused_and_the_rest_is_still_read() {
 }
 
 #[test]
-fn a_leading_marker_and_empty_documents_count_nothing() {
+fn leading_marker_and_empty_documents_are_ignored() {
     let catalog = load(&[("a.yaml", &format!("# a comment\n---\n{GOOD}---\n"))]).unwrap();
     assert_eq!(catalog.counts(), (2, 3));
 }

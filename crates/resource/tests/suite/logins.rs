@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::definitions::create;
 
 /// Compiles resources given as kind, namespace and spec.
-pub fn compile(resources: &[(&str, &str, Value)]) -> Result<Compiled, resource::Invalid> {
+pub fn compile(resources: &[(&str, &str, Value)]) -> Result<Compiled, resource::InvalidResources> {
     let files = resources
         .iter()
         .enumerate()
@@ -89,7 +89,7 @@ fn the_limits_of_a_preset_reach_the_nodes_and_a_written_one_wins() {
 }
 
 #[test]
-fn logins_that_cannot_work_are_refused_in_files_and_by_the_api_server() {
+fn invalid_logins_are_rejected_in_files_and_by_api_server() {
     let identity = oauth("WorkloadIdentity");
     for (auth, error) in [
         (
@@ -119,8 +119,8 @@ fn logins_that_cannot_work_are_refused_in_files_and_by_the_api_server() {
     ] {
         let spec = pool_with(host_with(auth));
         assert_ne!(create("DeliveryPool", spec.clone()), "", "{spec}");
-        let said = compile(&[("DeliveryPool", "mail", spec)]).unwrap_err();
-        assert!(said.to_string().contains(error), "{said}");
+        let invalid = compile(&[("DeliveryPool", "mail", spec)]).unwrap_err();
+        assert!(invalid.to_string().contains(error), "{invalid}");
     }
 }
 
@@ -138,8 +138,8 @@ fn workload_identity_is_for_pools_only() {
     assert_eq!(compiled.catalog().credentials().count(), 0);
 
     assert!(create("RelayDomain", domain_with(host.clone())).contains(REFUSAL));
-    let said = compile(&[("RelayDomain", "shop", domain_with(host))]).unwrap_err();
-    assert!(said.to_string().contains(REFUSAL), "{said}");
+    let invalid = compile(&[("RelayDomain", "shop", domain_with(host))]).unwrap_err();
+    assert!(invalid.to_string().contains(REFUSAL), "{invalid}");
 
     // Nodes refuse it too, whoever wrote the document.
     let host = host_with(json!({"secretName": "s", "oauth": oauth("ClientSecret")}));
@@ -148,6 +148,7 @@ fn workload_identity_is_for_pools_only() {
     let mut body = DomainBody::decode(&*document.body).unwrap();
     let host = &mut body.outbound.as_mut().unwrap().smart_hosts[0];
     host.oauth.as_mut().unwrap().credential = 3;
-    let rejected = Documents::default().take([(document.key, body.encode_to_vec().into())], []);
+    let rejected =
+        Documents::default().apply_changes([(document.key, body.encode_to_vec().into())], []);
     assert!(rejected[0].1.contains(REFUSAL), "{rejected:?}");
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use resource::{
-    Access, AllowedNamespaces, Claim, Cluster, DomainOwnership, InboundSpec, LabelSelector,
-    NamespacesFrom, OutboundSpec, Refusal, RelayDomainSpec, challenge, judge,
+    Access, AllowedNamespaces, Cluster, DomainClaim, DomainOwnership, InboundSpec, LabelSelector,
+    NamespacesFrom, OutboundSpec, Refusal, RelayDomainSpec, challenge, resolve_domain_claims,
 };
 
 fn domain(name: &str, networks: &[&str]) -> RelayDomainSpec {
@@ -61,9 +61,9 @@ fn declared(
 }
 
 fn judged(access: &Access, all: &[Declared]) -> Vec<Result<(), Refusal>> {
-    let claims: Vec<Claim<'_>> = all
+    let claims: Vec<DomainClaim<'_>> = all
         .iter()
-        .map(|one| Claim {
+        .map(|one| DomainClaim {
             namespace: one.namespace,
             name: one.name,
             created: one.created,
@@ -72,7 +72,7 @@ fn judged(access: &Access, all: &[Declared]) -> Vec<Result<(), Refusal>> {
             proven: one.proven,
         })
         .collect();
-    judge(
+    resolve_domain_claims(
         Cluster {
             namespace: "mail",
             access,
@@ -82,7 +82,7 @@ fn judged(access: &Access, all: &[Declared]) -> Vec<Result<(), Refusal>> {
 }
 
 #[test]
-fn a_tenant_that_claims_anothers_domain_is_refused_with_a_reason() {
+fn younger_claim_to_same_domain_is_rejected() {
     let access = access(NamespacesFrom::All, Some(DomainOwnership::Trust));
     let all = [
         declared("thief", "gmail", 20, domain("shop.example", &[])),
@@ -120,7 +120,7 @@ fn a_network_outside_the_clusters_is_refused_and_still_holds_the_name() {
 }
 
 #[test]
-fn namespaces_that_are_not_admitted_and_owners_that_did_not_agree_hold_no_name() {
+fn disallowed_or_unproven_claims_do_not_reserve_domain() {
     let all = [
         declared("stranger", "x", 1, domain("shop.example", &[])),
         declared("mail", "y", 2, domain("shop.example", &[])),
@@ -152,7 +152,7 @@ fn namespaces_that_are_not_admitted_and_owners_that_did_not_agree_hold_no_name()
 }
 
 #[test]
-fn a_challenge_is_of_one_cluster_one_namespace_and_one_domain() {
+fn challenge_depends_on_cluster_namespace_and_domain() {
     let one = challenge(&[1; 16], "a", "b.example");
     assert!(
         one.starts_with("postroad-challenge=") && one.len() == 51,
@@ -169,7 +169,7 @@ fn a_challenge_is_of_one_cluster_one_namespace_and_one_domain() {
 
 proptest! {
     #[test]
-    fn one_claim_a_name_counts_whatever_order_they_come_in(
+    fn one_claim_per_domain_wins_regardless_of_order(
         claims in prop::collection::vec((0usize..3, 0usize..4, 0i64..3, 0usize..3, any::<bool>(), any::<bool>()), 1..12),
         from in prop_oneof![Just(NamespacesFrom::Same), Just(NamespacesFrom::All)],
         ownership in prop_oneof![Just(None), Just(Some(DomainOwnership::DNS)), Just(Some(DomainOwnership::Trust))],

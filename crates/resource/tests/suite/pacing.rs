@@ -2,7 +2,7 @@
 
 use prost::Message;
 use resource::document::{
-    ClusterBody, PAUSES_KEY, PacingBody, ProviderBody, ReplyRuleBody, is_of_queue,
+    ClusterBody, PAUSES_KEY, PacingBody, ProviderBody, ReplyRuleBody, is_queue_internal,
 };
 use resource::pacing::{Pacing, ReplyAction, SharedLimits, TenantPacing};
 use resource::{
@@ -170,8 +170,11 @@ fn faults_name_their_field_and_what_to_write() {
             "replies[1].name: `a` is in this list twice",
         ),
     ] {
-        let said = declared(pacing).expect_err(pacing);
-        assert!(said.contains(&format!("spec.pacing.{expected}")), "{said}");
+        let error_text = declared(pacing).expect_err(pacing);
+        assert!(
+            error_text.contains(&format!("spec.pacing.{expected}")),
+            "{error_text}"
+        );
     }
 }
 
@@ -183,10 +186,16 @@ fn lists_and_the_document_are_bounded() {
         declared(&format!("{{tenants: [{}]}}", all.join(", ")))
     };
     assert_eq!(tenants(512, 20).unwrap().tenants().count(), 512);
-    let said = tenants(513, 20).unwrap_err();
-    assert!(said.contains("513 entries; at most 512"), "{said}");
-    let said = tenants(512, 62).unwrap_err();
-    assert!(said.contains("nodes get at most 32768"), "{said}");
+    let error_text = tenants(513, 20).unwrap_err();
+    assert!(
+        error_text.contains("513 entries; at most 512"),
+        "{error_text}"
+    );
+    let error_text = tenants(512, 62).unwrap_err();
+    assert!(
+        error_text.contains("nodes get at most 32768"),
+        "{error_text}"
+    );
 }
 
 #[test]
@@ -202,13 +211,17 @@ fn a_pool_has_its_name_and_limits_from_a_file_or_from_the_queue() {
     let without = documents.catalog(&Catalog::default());
     assert_eq!(without.pool_limits(), ("default", limits(0, 0, 0)));
     let applied = compiled.pool_documents.iter();
-    let rejected = documents.take(applied.map(|one| (one.key.clone(), one.body.clone())), []);
+    let rejected =
+        documents.apply_changes(applied.map(|one| (one.key.clone(), one.body.clone())), []);
     assert!(rejected.is_empty(), "{rejected:?}");
     let from_queue = documents.catalog(&Catalog::default());
     assert_eq!(from_queue.pool_limits(), expected);
 
-    let said = compile("DeliveryPool", "{poolLimits: {connections: 1000001}}").unwrap_err();
-    assert!(said.contains("spec.poolLimits.connections: "), "{said}");
+    let error_text = compile("DeliveryPool", "{poolLimits: {connections: 1000001}}").unwrap_err();
+    assert!(
+        error_text.contains("spec.poolLimits.connections: "),
+        "{error_text}"
+    );
 }
 
 #[test]
@@ -233,13 +246,16 @@ fn a_smart_host_has_limits_for_the_second_and_the_hour() {
         let own = hosts[0].limits;
         assert_eq!((own.messages_per_second, own.messages_per_hour), expected);
     }
-    let said = domain("{messagesPerSecond: 1000001}").unwrap_err();
-    assert!(said.contains("limits.messagesPerSecond: "), "{said}");
+    let error_text = domain("{messagesPerSecond: 1000001}").unwrap_err();
+    assert!(
+        error_text.contains("limits.messagesPerSecond: "),
+        "{error_text}"
+    );
 }
 
 /// Otherwise an upgrade would change documents and the files of pods, and older programs would refuse these files.
 #[test]
-fn fields_that_are_absent_leave_no_trace() {
+fn absent_fields_are_not_serialized() {
     for spec in ["{}", "{pacing: {providers: [], builtInReplies: Enabled}}"] {
         let compiled = compile("RelayCluster", spec).unwrap();
         // Only `retry`: 300 s, 14,400 s, 120 h, 4 h.
@@ -257,7 +273,7 @@ fn fields_that_are_absent_leave_no_trace() {
 }
 
 #[test]
-fn a_document_of_a_program_with_other_providers_and_actions_is_used() {
+fn unknown_providers_and_actions_are_tolerated() {
     let provider = |name: &str, mx: &[&str]| ProviderBody {
         name: name.into(),
         mx: mx.iter().map(ToString::to_string).collect(),
@@ -278,8 +294,8 @@ fn a_document_of_a_program_with_other_providers_and_actions_is_used() {
     };
     let key = DocumentKey::new(DocumentKind::RelayCluster, "mail", "postroad");
     let mut documents = Documents::default();
-    let octets = bytes::Bytes::from(body.encode_to_vec());
-    let rejected = documents.take([(key, octets)], []);
+    let encoded = bytes::Bytes::from(body.encode_to_vec());
+    let rejected = documents.apply_changes([(key, encoded)], []);
     assert!(rejected.is_empty(), "{rejected:?}");
     let catalog = documents.catalog(&Catalog::default());
     let pacing = catalog.pacing();
@@ -289,9 +305,9 @@ fn a_document_of_a_program_with_other_providers_and_actions_is_used() {
 }
 
 #[test]
-fn manual_pauses_are_no_declaration() {
-    assert!(is_of_queue(PAUSES_KEY));
-    assert!(!is_of_queue("RelayCluster/postroad/manual"));
+fn manual_pauses_key_is_queue_internal() {
+    assert!(is_queue_internal(PAUSES_KEY));
+    assert!(!is_queue_internal("RelayCluster/postroad/manual"));
 }
 
 #[test]

@@ -21,8 +21,8 @@ fn a_proxy_is_a_secret_or_a_url_without_credentials() {
         (json!({"url": "http://ann:pw@a:3128"}), "in the Secret"),
         (json!({"url": "socks5://a:1080"}), "http://HOST:PORT"),
     ] {
-        let said = refusal(bad);
-        assert!(said.contains(error), "{said}");
+        let message = refusal(bad);
+        assert!(message.contains(error), "{message}");
     }
 }
 

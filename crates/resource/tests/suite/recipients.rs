@@ -2,7 +2,7 @@
 
 use mail::Mailbox;
 use prost::Message;
-use resource::document::{BODY_OCTETS_MAX, DomainBody};
+use resource::document::{BODY_BYTES_MAX, DomainBody};
 use resource::{Catalog, Document, compile_dir};
 
 fn compile(domain: &str, inbound: &str) -> Result<(Document, Catalog), String> {
@@ -13,10 +13,10 @@ fn compile(domain: &str, inbound: &str) -> Result<(Document, Catalog), String> {
     Ok((compiled.documents[0].clone(), compiled.catalog()))
 }
 
-fn takes(catalog: &Catalog, address: &str) -> bool {
+fn accepts(catalog: &Catalog, address: &str) -> bool {
     let mailbox = Mailbox::parse(address, true).expect(address);
     let inbound = catalog.inbound(mailbox.destination().as_str());
-    inbound.expect(address).recipients.take(&mailbox)
+    inbound.expect(address).recipients.accepts(&mailbox)
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn a_list_has_addresses_and_local_parts_in_any_letter_case() {
         ("an@shop.example", false),
         ("+ann@shop.example", false),
     ] {
-        assert_eq!(takes(&catalog, address), taken, "{address}");
+        assert_eq!(accepts(&catalog, address), taken, "{address}");
     }
 }
 
@@ -49,12 +49,12 @@ fn the_list_of_a_wildcard_holds_in_all_its_domains() {
         ("bob@us.shop.example", false),
         ("postmaster@us.shop.example", true),
     ] {
-        assert_eq!(takes(&catalog, address), taken, "{address}");
+        assert_eq!(accepts(&catalog, address), taken, "{address}");
     }
 }
 
 #[test]
-fn what_cannot_be_meant_is_an_error() {
+fn invalid_recipient_settings_are_rejected() {
     for (recipients, text) in [
         ("{mode: List}", "a list is written exactly with"),
         ("{list: [ann]}", "a list is written exactly with"),
@@ -78,12 +78,12 @@ fn what_cannot_be_meant_is_an_error() {
 }
 
 #[test]
-fn who_lists_nobody_has_the_document_of_before_and_a_full_list_fits() {
+fn default_mode_keeps_encoding_and_full_list_fits() {
     let (document, catalog) = compile("shop.example", "{recipients: {mode: Any}}").unwrap();
     assert_eq!(document.body, compile("shop.example", "{}").unwrap().0.body);
     let body = DomainBody::decode(&*document.body).unwrap();
     assert_eq!(body.inbound.unwrap().recipients, None);
-    assert!(takes(&catalog, "anybody@shop.example"));
+    assert!(accepts(&catalog, "anybody@shop.example"));
 
     let host = |n| {
         format!(
@@ -99,12 +99,12 @@ fn who_lists_nobody_has_the_document_of_before_and_a_full_list_fits() {
     };
     let (document, catalog) = compile("shop.example", &inbound(5_000)).unwrap();
     assert!(
-        document.body.len() < BODY_OCTETS_MAX * 9 / 10,
+        document.body.len() < BODY_BYTES_MAX * 9 / 10,
         "{}",
         document.body.len()
     );
-    assert!(takes(&catalog, "employee-4999@shop.example"));
-    assert!(!takes(&catalog, "employee-5000@shop.example"));
+    assert!(accepts(&catalog, "employee-4999@shop.example"));
+    assert!(!accepts(&catalog, "employee-5000@shop.example"));
     let error = compile("shop.example", &inbound(5_001)).unwrap_err();
     assert!(error.contains("5001 entries; at most 5000"), "{error}");
 

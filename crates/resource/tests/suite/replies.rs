@@ -51,7 +51,7 @@ fn each_sample_matches_its_built_in_rule() {
 }
 
 #[test]
-fn the_first_rule_whose_conditions_all_hold_counts() {
+fn first_fully_matching_rule_wins() {
     let pacing = only(
         "{name: all, provider: gmail, codes: [421], enhanced: [4.7.28], text: [Unusual Rate, too fast], action: PauseProvider}, \
          {name: policy, enhanced: ['*.7.*'], action: SlowDown}, \
@@ -113,7 +113,7 @@ fn each_action_reaches_nodes_with_its_pause() {
 #[test]
 fn phrases_are_found_across_lines_and_never_in_addresses() {
     let pacing = only("{name: a, text: [throttl, 'too  fast'], action: SlowDown}").unwrap();
-    let padded = |octets: usize, end: &str| format!("{} {end}", "x".repeat(octets - 1));
+    let padded = |length: usize, end: &str| format!("{} {end}", "x".repeat(length - 1));
     for (text, matches) in [
         ("you send too\nfast", true),
         ("too \r\n\t  FAST", true),
@@ -170,7 +170,7 @@ fn host_names_and_urls_match_no_rule() {
 }
 
 #[test]
-fn a_phrase_that_spells_out_a_name_finds_it_outside_the_envelope() {
+fn hostname_phrase_matches_unless_echoed_from_envelope() {
     let pacing = only("{name: a, text: [spamhaus.org], action: SlowDown}").unwrap();
     let text = "listed at zen.spamhaus.org";
     assert!(pacing.rule(None, 450, None, text).is_some());
@@ -183,7 +183,7 @@ fn a_phrase_that_spells_out_a_name_finds_it_outside_the_envelope() {
 }
 
 #[test]
-fn bare_names_of_the_transaction_match_no_rule_and_hide_no_real_reply() {
+fn echoed_names_neither_match_rules_nor_hide_matches() {
     let pacing = Pacing::default();
     for (name, text, expected) in [
         ("Throttle@x.example", "mailbox throttle is locked", None),
@@ -220,7 +220,7 @@ fn a_local_part_cannot_turn_a_senders_pause_into_a_providers() {
 }
 
 #[test]
-fn a_rule_that_cannot_be_meant_is_refused() {
+fn invalid_rule_is_rejected() {
     for (fields, expected) in [
         ("provider: gmial", "provider: `gmial` is no known provider"),
         ("codes: [250]", "codes[0]: `250` is no reply code"),
@@ -236,9 +236,10 @@ fn a_rule_that_cannot_be_meant_is_refused() {
         ("text: [a@x.example]", "text[0]: `a@x.example` can never"),
         ("pauseSeconds: 0", "pauseSeconds: 0 is out of bounds"),
     ] {
-        let said = only(&format!("{{name: a, action: SlowDown, {fields}}}")).expect_err(fields);
+        let error_text =
+            only(&format!("{{name: a, action: SlowDown, {fields}}}")).expect_err(fields);
         let expected = format!("spec.pacing.replies[0].{expected}");
-        assert!(said.contains(&expected), "{said}");
+        assert!(error_text.contains(&expected), "{error_text}");
     }
     for (action, expected) in [
         ("Return", "action: Return needs codes, enhanced or text"),
@@ -246,8 +247,8 @@ fn a_rule_that_cannot_be_meant_is_refused() {
         ("RetryLater, pauseSeconds: 5", "RetryLater has no pause"),
         ("Wait", "write SlowDown, FewerConnections, PauseProvider"),
     ] {
-        let said = only(&format!("{{name: a, action: {action}}}")).expect_err(action);
-        assert!(said.contains(expected), "{said}");
+        let error_text = only(&format!("{{name: a, action: {action}}}")).expect_err(action);
+        assert!(error_text.contains(expected), "{error_text}");
     }
 }
 

@@ -10,7 +10,7 @@ use crate::logins::{compile, domain_with, host_with, oauth, pool_with};
 fn requirement(kind: &str, spec: Value) -> Option<Requirement> {
     let compiled = compile(&[(kind, "shop", spec)]).unwrap();
     let mut all = compiled.documents.iter().chain(&compiled.pool_documents);
-    all.find_map(Requirement::of_document)
+    all.find_map(Requirement::for_document)
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use prost::Message;
 use resource::document::{InboundBody, OutboundBody};
 use resource::{
-    Catalog, Document, DocumentKey, DocumentKind, Documents, HEARD_MS, Route, compile_dir,
-    domain_of_key, load_dir, retire,
+    Catalog, Document, DocumentKey, DocumentKind, Documents, RETIREMENT_GRACE_MS, Route,
+    compile_dir, domain_of_key, load_dir, retire,
 };
 
 /// A RelayDomain as a file has it.
@@ -33,14 +33,14 @@ fn retired(document: &Document) -> Document {
 
 fn take(documents: &mut Documents, all: &[&Document]) -> Catalog {
     let all = all.iter().map(|one| (one.key.clone(), one.body.clone()));
-    let rejected = documents.take(all, []);
+    let rejected = documents.apply_changes(all, []);
     assert!(rejected.is_empty(), "{rejected:?}");
     documents.catalog(&Catalog::default())
 }
 
 /// Where mail goes that came before anything was retired.
 fn target(catalog: &Catalog, domain: &str) -> Option<String> {
-    match catalog.route_of(domain, 1) {
+    match catalog.route_at(domain, 1) {
         Route::Targets(targets) => Some(targets[0].host.to_string()),
         _ => None,
     }
@@ -48,7 +48,7 @@ fn target(catalog: &Catalog, domain: &str) -> Option<String> {
 
 /// Mail that waited for a domain that was deleted followed its MX records, which led back to the relay, and was returned.
 #[test]
-fn a_retired_domain_accepts_nothing_and_routes_and_signs_what_waits() {
+fn retired_domain_only_routes_and_signs_queued_mail() {
     let live = document("a", "shop", SHOP);
     let mut documents = Documents::default();
     let client = "10.0.0.1".parse().expect("an address");
@@ -65,12 +65,12 @@ fn a_retired_domain_accepts_nothing_and_routes_and_signs_what_waits() {
     );
     assert_eq!((catalog.dkim(), signed.len()), (&*signed, 1));
     // The domain may be somebody else's by now: what comes later goes where the DNS says.
-    let later = 7 + HEARD_MS + 1;
-    assert_eq!(catalog.route_of("shop.example", later), Route::Mx);
+    let later = 7 + RETIREMENT_GRACE_MS + 1;
+    assert_eq!(catalog.route_at("shop.example", later), Route::Mx);
     assert_eq!(catalog.route("shop.example"), Route::Mx);
 
-    assert!(documents.known().any(|key| *key == live.key));
-    documents.take([], [live.key]);
+    assert!(documents.document_keys().any(|key| *key == live.key));
+    documents.apply_changes([], [live.key]);
     let catalog = documents.catalog(&Catalog::default());
     assert_eq!(
         (target(&catalog, "shop.example"), catalog.dkim().len()),
@@ -80,7 +80,7 @@ fn a_retired_domain_accepts_nothing_and_routes_and_signs_what_waits() {
 
 /// A RelayDomain's document as programs read it that know no retired ones.
 #[derive(Clone, PartialEq, prost::Message)]
-struct FormerBody {
+struct LegacyDomainBody {
     #[prost(string, tag = "1")]
     domain: String,
     #[prost(string, tag = "2")]
@@ -92,9 +92,9 @@ struct FormerBody {
 }
 
 #[test]
-fn a_node_that_knows_no_retired_domains_accepts_nothing_for_them() {
+fn older_node_accepts_no_mail_for_retired_domain() {
     let document = retired(&document("a", "shop", SHOP));
-    let body = FormerBody::decode(&*document.body).expect("it is read");
+    let body = LegacyDomainBody::decode(&*document.body).expect("it is read");
     assert_eq!((body.inbound, body.outbound), (None, None));
     assert_eq!(
         resource::parse_domain(&body.domain),
@@ -114,7 +114,7 @@ fn a_node_that_knows_no_retired_domains_accepts_nothing_for_them() {
 }
 
 #[test]
-fn a_domain_that_is_declared_again_elsewhere_counts_and_the_retired_one_stands_in_nobodys_way() {
+fn redeclared_domain_takes_precedence_over_retired() {
     let former = document("a", "shop", SHOP);
     let mut documents = Documents::default();
     take(&mut documents, &[&former]);
@@ -150,25 +150,25 @@ fn a_key_stays_with_the_domain_whose_name_fits_best() {
 }
 
 #[test]
-fn a_domain_that_leaves_a_directory_keeps_its_route_while_the_node_runs() {
+fn domain_removed_from_directory_keeps_its_route() {
     let load = |spec: &str| {
         let files = vec![("a.yaml".to_owned(), text("default", "d", spec))];
         load_dir(files).expect("good")
     };
     let first = load(SHOP);
     let other = || load("{domain: other.example, inbound: {targets: [{host: 192.0.2.9}]}}");
-    let next = other().after(&first, 7);
+    let next = other().carry_over_from(&first, 7);
     assert_eq!(next.inbound("shop.example"), None);
     assert!(!next.has_principal("10.0.0.1".parse().expect("an address")));
     assert_eq!(target(&next, "shop.example").as_deref(), Some("192.0.2.7"));
     assert_eq!(next.route("shop.example"), Route::Mx);
     assert_eq!(next.dkim(), first.dkim());
-    let third = other().after(&next, 8);
+    let third = other().carry_over_from(&next, 8);
     assert_eq!(target(&third, "shop.example").as_deref(), Some("192.0.2.7"));
     let back = "{domain: shop.example, inbound: {targets: [{host: 192.0.2.8}]}}";
-    let back = load(back).after(&third, 9);
+    let back = load(back).carry_over_from(&third, 9);
     assert_eq!(target(&back, "shop.example").as_deref(), Some("192.0.2.8"));
     assert!(back.dkim().is_empty(), "it says itself what is signed");
-    let gone = other().after(&back, 10);
+    let gone = other().carry_over_from(&back, 10);
     assert_eq!(target(&gone, "shop.example").as_deref(), Some("192.0.2.8"));
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use resource::seal::{SealingKey, SealingKeys};
 use resource::{
-    Access, Audience, Claim, Cluster, Compiled, Documents, RelayDomainSpec, SinkSecrets,
-    compile_dir, judge,
+    Access, Audience, Cluster, Compiled, Documents, DomainClaim, RelayDomainSpec, SinkSecrets,
+    compile_dir, resolve_domain_claims,
 };
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ fn sink(field: &str, value: Value) -> Value {
 }
 
 #[test]
-fn documents_without_these_fields_keep_their_octets() {
+fn encoding_is_unchanged_without_history_fields() {
     let domain = json!({"domain": "a.b", "outbound": {}});
     let all = [
         ("RelayCluster", "t", json!({})),
@@ -121,7 +121,7 @@ fn a_secret_is_read_as_saved_and_opens_only_for_its_sink() {
     );
     assert_eq!(document.audience, Audience::Delivery);
     let mut documents = Documents::default();
-    documents.take([(document.key, document.body)], []);
+    documents.apply_changes([(document.key, document.body)], []);
     let (key, sealed) = documents.sink_secrets().next().unwrap();
     assert_eq!(
         SinkSecrets::open(&sealing, &[7; 16], key, sealed),
@@ -161,7 +161,7 @@ fn a_return_path_domain_belongs_to_its_tenant() {
     ] {
         assert_eq!(beside(path, "bank.example").is_ok(), own, "{path}");
         let spec: RelayDomainSpec = serde_json::from_value(spec(path)).unwrap();
-        let claim = Claim {
+        let claim = DomainClaim {
             namespace: "shop",
             name: "a",
             created: 0,
@@ -170,7 +170,7 @@ fn a_return_path_domain_belongs_to_its_tenant() {
             proven: false,
         };
         assert_eq!(
-            judge(
+            resolve_domain_claims(
                 Cluster {
                     namespace: "shop",
                     access: &access

@@ -2,8 +2,8 @@
 
 use prost::Message;
 use resource::document::{DomainBody, KeyBody};
-use resource::encode::{KeyUse, Named, credential, dkim_key};
-use resource::seal::{Bound, SealingKey};
+use resource::encode::{DkimKeyInfo, ResourceId, credential, dkim_key};
+use resource::seal::{SealContext, SealingKey};
 use resource::{
     Catalog, Compiled, DkimAlgorithm, Document, DocumentKind, Documents, Route, TlsPolicy,
     compile_dir, retire,
@@ -87,7 +87,7 @@ fn mail_goes_by_its_senders_smart_hosts_then_the_pools_then_mx() {
         assert_eq!(hosts(route), expected, "{destination} {tenant} {sender:?}");
     }
     assert_eq!(
-        hosts(catalog.route_of("else.test", 1)),
+        hosts(catalog.route_at("else.test", 1)),
         ["a.test", "b.test"]
     );
     let without = compile(&domain("shop", "shop", OWN)).unwrap().catalog();
@@ -138,7 +138,7 @@ fn a_login_names_its_secret_and_asks_for_verified_tls() {
 }
 
 #[test]
-fn what_is_wrong_with_a_smart_host_is_said_with_what_to_do() {
+fn smart_host_errors_suggest_a_fix() {
     let oauth = |url: &str| {
         format!(
             "{{smartHost: {{host: a.test, auth: {{secretName: a, oauth: {{tokenURL: '{url}', clientId: b}}}}}}}}"
@@ -168,16 +168,16 @@ fn what_is_wrong_with_a_smart_host_is_said_with_what_to_do() {
         ),
         (oauth("https:///token"), "no URL of a token endpoint"),
     ] {
-        let said = compile(&pool(&egress)).unwrap_err();
+        let error_text = compile(&pool(&egress)).unwrap_err();
         assert!(
-            said.contains(text) && !said.contains("hunter2"),
-            "{egress}: {said}"
+            error_text.contains(text) && !error_text.contains("hunter2"),
+            "{egress}: {error_text}"
         );
     }
 }
 
 #[test]
-fn waiting_mail_keeps_the_smart_hosts_of_a_domain_that_is_declared_no_more() {
+fn queued_mail_keeps_smart_hosts_of_removed_domain() {
     let compiled = compile(&domain("shop", "shop", OWN)).unwrap();
     let live = &compiled.documents[0];
     let retired = retire(live.key.clone(), 1, &live.body, 7).unwrap();
@@ -186,7 +186,7 @@ fn waiting_mail_keeps_the_smart_hosts_of_a_domain_that_is_declared_no_more() {
     let mut documents = Documents::default();
     let take = |documents: &mut Documents, one: &Document| {
         assert_eq!(
-            documents.take([(one.key.clone(), one.body.clone())], []),
+            documents.apply_changes([(one.key.clone(), one.body.clone())], []),
             []
         );
         documents.catalog(&Catalog::default())
@@ -204,14 +204,17 @@ fn waiting_mail_keeps_the_smart_hosts_of_a_domain_that_is_declared_no_more() {
         "other",
         "{domain: other.example, inbound: {}}",
     ));
-    let next = next.unwrap().catalog().after(&compiled.catalog(), 7);
+    let next = next
+        .unwrap()
+        .catalog()
+        .carry_over_from(&compiled.catalog(), 7);
     assert_eq!(route(&next, "shop"), ["one.test", "two.test"]);
     let back = compile(&domain(
         "shop",
         "shop",
         "{domain: shop.example, outbound: {}}",
     ));
-    let back = back.unwrap().catalog().after(&next, 8);
+    let back = back.unwrap().catalog().carry_over_from(&next, 8);
     assert_eq!(route(&back, "shop"), ["mx"]);
 }
 
@@ -227,20 +230,20 @@ fn an_older_delivery_node_finds_no_key_and_lets_the_mail_wait() {
         assert_eq!(outbound.signing().sign, signs);
         assert_eq!(compiled.catalog().dkim().len(), usize::from(signs));
     }
-    let key = KeyUse {
+    let key = DkimKeyInfo {
         domain: "shop.example",
         selector: "s",
         algorithm: DkimAlgorithm::Ed25519,
         active: true,
         has_smart_hosts: true,
     };
-    let named = Named {
+    let named = ResourceId {
         namespace: "shop",
         name: "shop-s",
         generation: 1,
     };
-    let sealed =
-        SealingKey::new("1", &[1; 32]).seal(Bound::key(&[7; 16], "shop.example", "s"), b"key");
+    let sealed = SealingKey::new("1", &[1; 32])
+        .seal(SealContext::key(&[7; 16], "shop.example", "s"), b"key");
     let document = dkim_key(named, &key, sealed);
     let body = KeyBody::decode(&*document.body).unwrap();
     assert_eq!(
@@ -248,7 +251,10 @@ fn an_older_delivery_node_finds_no_key_and_lets_the_mail_wait() {
         ("smart-hosts.invalid", "shop.example")
     );
     let mut documents = Documents::default();
-    assert_eq!(documents.take([(document.key, document.body)], []), []);
+    assert_eq!(
+        documents.apply_changes([(document.key, document.body)], []),
+        []
+    );
     let (_, key) = documents.signing_keys().next().unwrap();
     assert_eq!(key.domain, "shop.example");
 }
@@ -256,8 +262,8 @@ fn an_older_delivery_node_finds_no_key_and_lets_the_mail_wait() {
 #[test]
 fn a_sealed_credential_comes_to_delivery_nodes_as_a_document() {
     let sealed =
-        SealingKey::new("1", &[1; 32]).seal(Bound::credential(&[7; 16], "shop", "one"), b"x");
-    let named = Named {
+        SealingKey::new("1", &[1; 32]).seal(SealContext::credential(&[7; 16], "shop", "one"), b"x");
+    let named = ResourceId {
         namespace: "shop",
         name: "one",
         generation: 0,
@@ -268,7 +274,7 @@ fn a_sealed_credential_comes_to_delivery_nodes_as_a_document() {
     assert_eq!(document.key.to_string().parse(), Ok(document.key.clone()));
     let mut documents = Documents::default();
     assert_eq!(
-        documents.take([(document.key.clone(), document.body)], []),
+        documents.apply_changes([(document.key.clone(), document.body)], []),
         []
     );
     let found: Vec<_> = documents.credentials().collect();

@@ -1,6 +1,6 @@
 //! Resources as people write and save them: the same result as of clean ones, or a message that names the cause.
 
-use resource::{compile_dir, text_of};
+use resource::{compile_dir, decode_text};
 
 const CLEAN: &str = "\
 apiVersion: postroad.dev/v1alpha1
@@ -32,7 +32,7 @@ spec:
 ";
 
 /// The documents of a text, or what is wrong with it.
-fn meaning(text: &str) -> Result<Vec<resource::Document>, String> {
+fn compile_text(text: &str) -> Result<Vec<resource::Document>, String> {
     let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
     compiled
         .map(|compiled| compiled.documents)
@@ -41,7 +41,7 @@ fn meaning(text: &str) -> Result<Vec<resource::Document>, String> {
 
 #[test]
 fn another_spelling_of_the_same_means_the_same() {
-    let clean = meaning(CLEAN).unwrap();
+    let clean = compile_text(CLEAN).unwrap();
     assert_eq!(clean.len(), 2);
     for (what, from, to) in [
         ("a field in lower case", "maxSeconds", "maxseconds"),
@@ -109,7 +109,7 @@ fn another_spelling_of_the_same_means_the_same() {
     ] {
         assert!(CLEAN.contains(from), "{what}");
         assert_eq!(
-            meaning(&CLEAN.replace(from, to)).as_ref(),
+            compile_text(&CLEAN.replace(from, to)).as_ref(),
             Ok(&clean),
             "{what}"
         );
@@ -118,13 +118,13 @@ fn another_spelling_of_the_same_means_the_same() {
 
 #[test]
 fn an_account_may_be_spelt_as_other_kinds() {
-    let verifier = sasl::Verifier::of_password("pencil", [7; 16]);
+    let verifier = sasl::Verifier::from_password("pencil", [7; 16]);
     let account = format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata:\n  name: ann\nspec:\n  senders: [shop.example]\n  \
          verifiers: ['{verifier}']\n  state: Active\n  limits:\n    messagesPerHour: 100\n"
     );
     let text = CLEAN.to_owned() + &account;
-    let clean = meaning(&text).unwrap();
+    let clean = compile_text(&text).unwrap();
     assert_eq!(clean.len(), 3);
     for (from, to) in [
         ("SubmissionAccount", "submissionaccounts"),
@@ -137,7 +137,7 @@ fn an_account_may_be_spelt_as_other_kinds() {
     ] {
         assert!(text.contains(from), "{from}");
         assert_eq!(
-            meaning(&text.replace(from, to)).as_ref(),
+            compile_text(&text.replace(from, to)).as_ref(),
             Ok(&clean),
             "{to}"
         );
@@ -148,21 +148,21 @@ fn an_account_may_be_spelt_as_other_kinds() {
     };
     let items: String = text.split("---\n").map(item).collect();
     let list = format!("apiVersion: v1\nkind: List\nitems:\n{items}");
-    assert_eq!(meaning(&list).as_ref(), Ok(&clean));
+    assert_eq!(compile_text(&list).as_ref(), Ok(&clean));
 }
 
 #[test]
 fn a_list_and_json_mean_the_same() {
-    let clean = meaning(CLEAN).unwrap();
+    let clean = compile_text(CLEAN).unwrap();
     let item = |text: &str| {
         let lines = text.lines().map(|line| format!("    {line}\n"));
         format!("  -\n{}", lines.collect::<String>())
     };
     let items: String = CLEAN.split("---\n").map(item).collect();
     let list = format!("apiVersion: v1\nkind: List\nitems:\n{items}");
-    assert_eq!(meaning(&list).as_ref(), Ok(&clean));
+    assert_eq!(compile_text(&list).as_ref(), Ok(&clean));
     let typed = list.replace("kind: List", "kind: 'list '");
-    assert_eq!(meaning(&typed).as_ref(), Ok(&clean));
+    assert_eq!(compile_text(&typed).as_ref(), Ok(&clean));
 
     let json = |tls: &str| {
         format!(
@@ -172,12 +172,12 @@ fn a_list_and_json_mean_the_same() {
         )
     };
     let domain = &clean[1..];
-    assert_eq!(meaning(&json("\"Off\"")).as_deref(), Ok(domain));
-    assert_eq!(meaning(&json("false")).as_deref(), Ok(domain));
+    assert_eq!(compile_text(&json("\"Off\"")).as_deref(), Ok(domain));
+    assert_eq!(compile_text(&json("false")).as_deref(), Ok(domain));
 }
 
 #[test]
-fn what_cannot_be_meant_is_named_with_its_line_and_what_to_write() {
+fn errors_name_the_line_and_suggest_a_fix() {
     for (from, to, error) in [
         (
             "port: 2525",
@@ -297,13 +297,16 @@ fn what_cannot_be_meant_is_named_with_its_line_and_what_to_write() {
         ("apiVersion", "{\\rtf1 apiVersion", "save it as plain text"),
     ] {
         assert!(CLEAN.contains(from), "{from}");
-        let said = meaning(&CLEAN.replacen(from, to, 1)).unwrap_err();
-        assert!(said.contains(error), "{said}\n  instead of\n{error}");
+        let messages = compile_text(&CLEAN.replacen(from, to, 1)).unwrap_err();
+        assert!(
+            messages.contains(error),
+            "{messages}\n  instead of\n{error}"
+        );
     }
 }
 
 #[test]
-fn a_field_that_says_nothing_is_a_warning() {
+fn ineffective_field_causes_warning() {
     let warnings = |from: &str, to: &str| {
         let text = CLEAN.replacen(from, to, 1);
         let compiled = compile_dir(vec![("a.yaml".into(), text)]).unwrap();
@@ -330,13 +333,16 @@ fn a_field_that_says_nothing_is_a_warning() {
             "spec.outbound.dkim: mail from shop.example goes unsigned",
         ),
     ] {
-        let said = warnings(from, to);
-        assert!(said.len() == 1 && said[0].contains(warning), "{said:?}");
+        let messages = warnings(from, to);
+        assert!(
+            messages.len() == 1 && messages[0].contains(warning),
+            "{messages:?}"
+        );
     }
 }
 
 #[test]
-fn a_key_in_the_place_of_its_name_is_a_warning_and_a_wildcard_is_signed_with_the_keys_above_it() {
+fn pasted_key_warns_and_wildcard_inherits_parent_keys() {
     let warnings = |secret: &str| {
         let keys = format!("mode: Imported\n      keys: [{{selector: s1, secretName: {secret}}}]");
         let below = "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: below}\n\
@@ -348,17 +354,18 @@ fn a_key_in_the_place_of_its_name_is_a_warning_and_a_wildcard_is_signed_with_the
     };
     assert_eq!(warnings("shop"), [""; 0]);
     // The key of RFC 8463 appendix A.2.
-    let said = warnings("MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g");
+    let messages = warnings("MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g");
     assert!(
-        said.len() == 1 && said[0].contains("keys[0].secretName: a key seems to stand here"),
-        "{said:?}"
+        messages.len() == 1
+            && messages[0].contains("keys[0].secretName: a key seems to stand here"),
+        "{messages:?}"
     );
 }
 
 /// An in-place copy, or a word processor, in each of the encodings that they have.
 #[test]
 fn encodings_and_line_ends_of_a_whole_file_mean_the_same() {
-    let clean = meaning(CLEAN).unwrap();
+    let clean = compile_text(CLEAN).unwrap();
     let utf16: Vec<u8> = format!("\u{feff}{CLEAN}")
         .replace('\n', "\r\n")
         .encode_utf16()
@@ -366,8 +373,11 @@ fn encodings_and_line_ends_of_a_whole_file_mean_the_same() {
         .collect();
     let mac = CLEAN.replace('\n', "\r").into_bytes();
     let pasted = CLEAN.replace("  ", "\u{a0}\u{a0}").into_bytes();
-    for octets in [utf16, mac, pasted] {
-        assert_eq!(meaning(&text_of(&octets).unwrap()).as_ref(), Ok(&clean));
+    for bytes in [utf16, mac, pasted] {
+        assert_eq!(
+            compile_text(&decode_text(&bytes).unwrap()).as_ref(),
+            Ok(&clean)
+        );
     }
 }
 
@@ -380,10 +390,10 @@ fn a_file_of_many_documents_is_read_in_one_go() {
         )
     };
     let many: String = (0..3_000).map(one).collect();
-    assert_eq!(meaning(&many).unwrap().len(), 3_000);
+    assert_eq!(compile_text(&many).unwrap().len(), 3_000);
     let wrong = many.replace("d2999.example", "'d 2999'");
     assert!(
-        meaning(&wrong)
+        compile_text(&wrong)
             .unwrap_err()
             .starts_with("a.yaml, line 14999 ")
     );

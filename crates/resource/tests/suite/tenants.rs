@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use resource::{Accepted, Access, Claim, Cluster, RelayDomainSpec, judge, load_dir};
+use resource::{
+    AcceptanceInfo, Access, Cluster, DomainClaim, RelayDomainSpec, load_dir, resolve_domain_claims,
+};
 use serde_json::json;
 
 fn resource(kind: &str, namespace: &str, spec: &str) -> String {
@@ -40,7 +42,7 @@ fn a_smart_hosts_sender_is_not_in_another_tenants_domain() {
 }
 
 #[test]
-fn on_kubernetes_only_an_older_domain_gets_such_a_sender_refused() {
+fn foreign_sender_is_rejected_only_for_older_domain() {
     let spec = |json| serde_json::from_value::<RelayDomainSpec>(json).unwrap();
     let hosts = json!([{"host": "h.test", "sender": "ceo@a.example"}]);
     let a = spec(json!({"domain": "a.example", "inbound": {}}));
@@ -48,7 +50,7 @@ fn on_kubernetes_only_an_older_domain_gets_such_a_sender_refused() {
     let access = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
     let access: Access = serde_json::from_value(access).unwrap();
     let labels = BTreeMap::new();
-    let claim = |namespace, created, spec| Claim {
+    let claim = |namespace, created, spec| DomainClaim {
         namespace,
         name: "x",
         created,
@@ -61,7 +63,7 @@ fn on_kubernetes_only_an_older_domain_gets_such_a_sender_refused() {
         access: &access,
     };
     for (created, is_accepted) in [(1, false), (3, true)] {
-        let judged = judge(cluster, &[claim("a", created, &a), claim("b", 2, &b)]);
+        let judged = resolve_domain_claims(cluster, &[claim("a", created, &a), claim("b", 2, &b)]);
         assert_eq!((judged[0].is_ok(), judged[1].is_ok()), (true, is_accepted));
     }
 }
@@ -102,18 +104,18 @@ fn absent_networks_restrict_only_other_namespaces() {
 }
 
 #[test]
-fn a_sender_that_is_still_declared_does_not_prolong_a_removed_wildcards_key() {
+fn declared_sender_gets_no_grace_for_removed_wildcard_key() {
     let load = |text: String| load_dir(vec![("t.yaml".into(), text)]).unwrap();
     let kept = resource("RelayDomain", "a", "domain: eu.a.example, outbound: {}");
     let wildcard = resource("RelayDomain", "a", "domain: '*.a.example', outbound: {}");
     let before = load(kept.clone() + &wildcard.replace("name: x", "name: y"));
-    let catalog = load(kept).after(&before, 1000);
+    let catalog = load(kept).carry_over_from(&before, 1000);
     for (sender_domain, at_ms, is_signed) in [
         ("eu.a.example", 999, true),
         ("eu.a.example", 1001, false),
         ("us.a.example", 1001, true),
     ] {
-        let accepted = Accepted {
+        let accepted = AcceptanceInfo {
             tenant: "a",
             at_ms,
             sender_domain,

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use resource::document::DomainBody;
 use resource::{
-    Access, AllowedNamespaces, Catalog, Claim, Cluster, ClusterRef, DomainOwnership,
-    NamespacesFrom, OutboundSpec, RelayDomainSpec, Route, judge, load_dir,
+    Access, AllowedNamespaces, Catalog, Cluster, ClusterRef, DomainClaim, DomainOwnership,
+    NamespacesFrom, OutboundSpec, RelayDomainSpec, Route, load_dir, resolve_domain_claims,
 };
 
 fn domain(namespace: &str, name: &str, spec: &str) -> String {
@@ -30,7 +30,7 @@ const CLUSTER: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nme
                        spec: {access: {networks: [10.0.0.0/8], domainOwnership: Trust, allowedNamespaces: {from: All}}}\n";
 
 #[test]
-fn the_nearest_declaration_counts_and_what_others_declare_is_theirs() {
+fn nearest_declaration_wins_without_crossing_tenants() {
     let catalog = load(&[
         CLUSTER.into(),
         domain("mail", "all", "{domain: '*', outbound: {networks: [10.0.0.0/8]}}"),
@@ -105,8 +105,8 @@ fn an_open_relay_cannot_be_declared_by_a_wildcard() {
             "no key signs for every domain",
         ),
     ] {
-        let said = load(&documents).unwrap_err();
-        assert!(said.contains(error), "{said}");
+        let error_text = load(&documents).unwrap_err();
+        assert!(error_text.contains(error), "{error_text}");
     }
 }
 
@@ -130,10 +130,10 @@ fn judged(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
         })
         .collect();
     let labels = BTreeMap::new();
-    let claims: Vec<Claim<'_>> = claims
+    let claims: Vec<DomainClaim<'_>> = claims
         .iter()
         .zip(&specs)
-        .map(|((namespace, name, created), spec)| Claim {
+        .map(|((namespace, name, created), spec)| DomainClaim {
             namespace,
             name,
             created: *created,
@@ -146,14 +146,14 @@ fn judged(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
         namespace: "mail",
         access: &access,
     };
-    let answers = judge(cluster, &claims).into_iter();
+    let answers = resolve_domain_claims(cluster, &claims).into_iter();
     answers
         .map(|answer| answer.map_err(|refusal| refusal.reason()))
         .collect()
 }
 
 #[test]
-fn on_kubernetes_every_domain_is_the_clusters_own_and_an_older_holder_keeps_what_is_below() {
+fn wildcard_claims_respect_cluster_and_older_holders() {
     let answers = judged(&[
         ("mail", "*", 9),
         ("shop", "*", 1),
@@ -181,7 +181,7 @@ fn on_kubernetes_every_domain_is_the_clusters_own_and_an_older_holder_keeps_what
 /// Nodes of earlier versions read the domain of a document as one domain: they refuse these, and say so, instead of relaying for
 /// something else.
 #[test]
-fn who_does_not_know_wildcards_refuses_their_documents() {
+fn older_nodes_reject_wildcard_documents() {
     for declared in ["*.shop.example", "*"] {
         let text = domain(
             "a",

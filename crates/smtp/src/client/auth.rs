@@ -12,10 +12,10 @@ use std::collections::HashSet;
 
 use mail::code::report;
 use mail::{EnhancedCode, Reply};
-use sasl::client::{Credentials, Exchange, Selection};
+use sasl::client::{Credentials, Exchange, MechanismSelection};
 use sasl::{Mechanism, Secret, line};
 
-use crate::client::meaning::About;
+use crate::client::meaning::FailureScope;
 use crate::client::types::{Failure, Stage, Verdict};
 use crate::client::{NOISE_BYTES_SHOWN, Session, Step};
 use crate::limits;
@@ -54,13 +54,13 @@ impl Session {
         };
         if !self.tls {
             let text = "the login for this next hop goes over TLS only, and the connection has none; require TLS for it";
-            return self.no_login(report::NO_TLS, text.into());
+            return self.fail_login(report::NO_TLS, text.into());
         }
         let (offered, selection) = (&self.extensions.auth, self.config.mechanisms);
         let mut candidates = credentials.candidates(offered, selection).into_iter();
         let Some(mechanism) = candidates.next() else {
-            let text = nothing_fits(credentials, offered, selection);
-            return self.no_login(report::NO_LOGIN, text);
+            let text = describe_no_usable_mechanism(credentials, offered, selection);
+            return self.fail_login(report::NO_LOGIN, text);
         };
         let credentials = credentials.clone();
         let mut login = self.send_auth(mechanism, &credentials);
@@ -81,7 +81,7 @@ impl Session {
 
     fn send_auth(&mut self, mechanism: Mechanism, credentials: &Credentials) -> Login {
         let (exchange, initial) = Exchange::new(mechanism, credentials, &self.config.nonce);
-        let initial = initial.map(|octets| line::encode(&octets));
+        let initial = initial.map(|bytes| line::encode(&bytes));
         let command = format!("AUTH {mechanism}");
         let fits = |initial: &Secret| {
             command.len() + " \r\n".len() + initial.expose().len() <= limits::AUTH_COMMAND_BYTES_MAX
@@ -126,7 +126,7 @@ impl Session {
                     self.login = Some(login);
                     self.ready();
                 }
-                Err(fault) => self.no_login(report::NO_LOGIN, fault.to_string()),
+                Err(fault) => self.fail_login(report::NO_LOGIN, fault.to_string()),
             };
         }
         if !reply.is_intermediate() {
@@ -136,7 +136,7 @@ impl Session {
         if login.challenges > CHALLENGES_MAX {
             let text =
                 "the next hop asks for one response after the other, and never ends the login";
-            return self.no_login(report::PROTOCOL, text.into());
+            return self.fail_login(report::PROTOCOL, text.into());
         }
         let response = match login.withheld.take() {
             Some(initial) => Ok(initial),
@@ -144,7 +144,7 @@ impl Session {
             None => {
                 let challenge = line::decode(&reply.text).unwrap_or_default();
                 let response = login.exchange.challenge(&challenge);
-                response.map(|octets| line::encode(&octets))
+                response.map(|bytes| line::encode(&bytes))
             }
         };
         match response {
@@ -154,15 +154,15 @@ impl Session {
                 self.login = Some(login);
                 self.end_login_line();
             }
-            Err(fault) => self.no_login(report::NO_LOGIN, fault.to_string()),
+            Err(fault) => self.fail_login(report::NO_LOGIN, fault.to_string()),
         }
     }
 
     /// Tries the fallback, or ends the session with the more informative refusal.
     fn login_refused(&mut self, login: Login, reply: Reply) {
         let code = reply.code;
-        let text = without_credentials(&reply.text, &login.sent, self.config.login.as_ref());
-        let failure = self.refusal(reply.with_text(text), Stage::Auth);
+        let text = redact_credentials(&reply.text, &login.sent, self.config.login.as_ref());
+        let failure = self.failure_from_reply(reply.with_text(text), Stage::Auth);
         // After 421 the server closes the connection.
         let fallback = login.fallback.filter(|_| code != 421);
         let Some((mechanism, credentials)) = fallback.zip(self.config.login.clone()) else {
@@ -172,16 +172,16 @@ impl Session {
         };
         let mut next = self.send_auth(mechanism, &credentials);
         next.sent.extend(login.sent);
-        next.refusal = (failure.about == About::Setup).then_some(failure);
+        next.refusal = (failure.scope == FailureScope::Setup).then_some(failure);
         self.login = Some(next);
     }
 
     /// We do not log in: a person must do something.
-    fn no_login(&mut self, enhanced: EnhancedCode, text: String) {
+    fn fail_login(&mut self, enhanced: EnhancedCode, text: String) {
         self.end(Failure {
             stage: Stage::Auth,
             verdict: Verdict::Deferred,
-            about: About::Setup,
+            scope: FailureScope::Setup,
             reply: None,
             enhanced,
             text,
@@ -190,7 +190,7 @@ impl Session {
 
     /// Whether the next hop no longer counts us as logged in: a token has ended, or the password was changed. Only a new session can log
     /// in again.
-    pub(super) fn login_has_ended(&self, step: Step, reply: &Reply, stage: Stage) -> bool {
+    pub(super) fn login_expired(&self, step: Step, reply: &Reply, stage: Stage) -> bool {
         let can_ask = matches!(
             step,
             Step::Mail | Step::Rcpt(_) | Step::Data | Step::Chunk | Step::FinalDot
@@ -198,7 +198,9 @@ impl Session {
         let asks = match reply.code {
             535 => true,
             // Some hosts say it of a recipient.
-            530 => About::of(reply, stage, self.config.next_hop) == About::Setup,
+            530 => {
+                FailureScope::classify(reply, stage, self.config.next_hop) == FailureScope::Setup
+            }
             _ => false,
         };
         self.config.login.is_some() && can_ask && asks
@@ -207,7 +209,7 @@ impl Session {
 
 /// Servers quote the line that they reject, often cut short. The reply is logged, stored, and shown
 /// to the sender, who need not own the login.
-fn without_credentials(text: &str, sent: &[Secret], credentials: Option<&Credentials>) -> String {
+fn redact_credentials(text: &str, sent: &[Secret], credentials: Option<&Credentials>) -> String {
     let sent = sent
         .iter()
         .map(|line| line.expose().trim_end_matches('=').as_bytes());
@@ -242,15 +244,19 @@ fn without_credentials(text: &str, sent: &[Secret], credentials: Option<&Credent
     shown
 }
 
-fn nothing_fits(credentials: &Credentials, offered: &str, selection: Selection) -> String {
+fn describe_no_usable_mechanism(
+    credentials: &Credentials,
+    offered: &str,
+    selection: MechanismSelection,
+) -> String {
     if offered.is_empty() {
         return "a login is declared for this next hop, and it offers none (no AUTH in its reply to EHLO); use its port for submission, \
                 or declare no login"
             .into();
     }
-    let usable = credentials.candidates(offered, Selection::Any);
+    let usable = credentials.candidates(offered, MechanismSelection::Any);
     let offered = &offered[..offered.floor_char_boundary(NOISE_BYTES_SHOWN)];
-    if let (Selection::Only(only), Some(best)) = (selection, usable.first()) {
+    if let (MechanismSelection::Only(only), Some(best)) = (selection, usable.first()) {
         return format!(
             "cannot log in with {only}: the next hop offers {offered}; set `auth.mechanism` to \
              {best}, or remove it"

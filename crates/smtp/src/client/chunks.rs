@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mail::Reply;
 
 use crate::client::types::{Output, Question, Stage};
-use crate::client::{Session, State, Step};
+use crate::client::{ClientState, Session, Step};
 use crate::dot::Encoder;
 use crate::limits;
 
@@ -19,14 +19,14 @@ const COMMAND_BYTES_MAX: usize = "BDAT 18446744073709551615 LAST\r\n".len();
 
 /// Content that waits for its chunk.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct ChunkBuffer {
     pieces: Vec<Bytes>,
     size: usize,
     /// Knows whether the last line has its end; it stuffs no dot here.
     lines: Encoder,
 }
 
-impl Held {
+impl ChunkBuffer {
     fn push(&mut self, piece: Bytes) {
         self.lines.pass(&piece);
         self.size += piece.len();
@@ -60,13 +60,13 @@ impl Session {
         allowed && self.extensions.chunking && self.extensions.pipelining
     }
 
-    fn held(&mut self) -> Option<&mut Held> {
-        self.current.as_mut()?.held.as_mut()
+    fn chunk_buffer(&mut self) -> Option<&mut ChunkBuffer> {
+        self.current.as_mut()?.chunks.as_mut()
     }
 
     /// A piece of content, see `Answer::Body`.
     pub(super) fn chunk_content(&mut self, bytes: Bytes, last: bool) {
-        let Some(held) = self.held() else {
+        let Some(held) = self.chunk_buffer() else {
             return;
         };
         held.push(bytes);
@@ -101,11 +101,13 @@ impl Session {
     /// All content was given.
     fn await_chunks(&mut self) {
         if self.expected.is_empty() {
-            self.state = State::AtDot;
+            self.state = ClientState::AtDot;
             self.deadline = self.now + self.config.timeouts.block;
-            return self.pending.push_back(Output::Ask(Question::PastDot));
+            return self
+                .pending
+                .push_back(Output::Ask(Question::ConfirmFinalDot));
         }
-        self.state = State::Talking;
+        self.state = ClientState::AwaitingReply;
         self.await_reply();
     }
 
@@ -115,9 +117,9 @@ impl Session {
             // RFC 3030 section 2: no further chunk is sent. The session ends, as it does for a refusal within the content of DATA.
             self.pending
                 .retain(|output| !matches!(output, Output::Write(_)));
-            return self.end(self.refusal(reply, Stage::Body));
+            return self.end(self.failure_from_reply(reply, Stage::Body));
         }
-        if self.state == State::Talking {
+        if self.state == ClientState::AwaitingReply {
             self.await_chunks();
         }
     }
@@ -127,6 +129,6 @@ impl Session {
     pub(super) fn bdat_is_unknown(&mut self, step: Step, reply: &Reply) -> bool {
         matches!(step, Step::Chunk | Step::FinalDot)
             && matches!(reply.code, 500..=504)
-            && self.held().is_some()
+            && self.chunk_buffer().is_some()
     }
 }

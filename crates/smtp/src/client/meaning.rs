@@ -12,7 +12,7 @@ mod phrases;
 mod reason;
 mod rules;
 
-pub use reason::{reason, reason_of};
+pub use reason::{reason, reason_from_reply};
 use rules::RULES;
 
 /// Octets of a reply's text that are looked at: a server may write much more, and none says at its end what it is about.
@@ -33,7 +33,7 @@ pub enum NextHop {
 
 /// What a refusal is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum About {
+pub enum FailureScope {
     /// The message, its sender or its recipient: 5yz returns it.
     Message,
     /// This session or the host: the mail waits.
@@ -42,33 +42,33 @@ pub enum About {
     Setup,
 }
 
-impl About {
+impl FailureScope {
     /// What a reply that is no success is about.
-    pub fn of(reply: &Reply, stage: Stage, hop: NextHop) -> About {
-        let words = ReplyText::of(&reply.text, stage);
+    pub fn classify(reply: &Reply, stage: Stage, hop: NextHop) -> FailureScope {
+        let words = ReplyText::normalize(&reply.text, stage);
         let mut rules = RULES.iter();
         let rule = rules.find(|rule| rule.matches(stage, reply, &words, hop));
-        rule.map_or(About::Message, |rule| rule.about)
+        rule.map_or(FailureScope::Message, |rule| rule.scope)
     }
 }
 
 /// A row of the table. An empty list is any.
 struct Rule {
     stages: &'static [Stage],
-    codes: Codes,
-    enhanced: &'static [Status],
+    codes: CodePattern,
+    enhanced: &'static [StatusPattern],
     /// One of them stands in the text ...
-    says: &'static [&'static str],
+    phrases: &'static [&'static str],
     /// ... and one of these.
-    and_says: &'static [&'static str],
+    and_phrases: &'static [&'static str],
     declared_only: bool,
-    about: About,
-    /// The class for events, where `about` and the status code do not decide it.
+    scope: FailureScope,
+    /// The class for events, where `scope` and the status code do not decide it.
     reason: Option<events::Reason>,
-    why: &'static str,
+    explanation: &'static str,
 }
 
-enum Codes {
+enum CodePattern {
     /// 4yz and 5yz.
     Any,
     Permanent,
@@ -77,7 +77,7 @@ enum Codes {
 
 /// A part of the enhanced codes; the class is that of the reply.
 #[derive(PartialEq)]
-enum Status {
+enum StatusPattern {
     /// None is given.
     Absent,
     /// With this subject.
@@ -89,9 +89,9 @@ enum Status {
 impl Rule {
     fn matches(&self, stage: Stage, reply: &Reply, words: &ReplyText, hop: NextHop) -> bool {
         let code = match self.codes {
-            Codes::Any => true,
-            Codes::Permanent => reply.is_permanent(),
-            Codes::These(codes) => codes.contains(&reply.code),
+            CodePattern::Any => true,
+            CodePattern::Permanent => reply.is_permanent(),
+            CodePattern::These(codes) => codes.contains(&reply.code),
         };
         code && self.matches_with_any_code(stage, reply, words, hop)
     }
@@ -104,21 +104,21 @@ impl Rule {
         words: &ReplyText,
         hop: NextHop,
     ) -> bool {
-        let one_of = |phrases: &[&str]| phrases.is_empty() || words.say_any(phrases);
+        let one_of = |phrases: &[&str]| phrases.is_empty() || words.contains_any(phrases);
         (self.stages.is_empty() || self.stages.contains(&stage))
             && (self.enhanced.is_empty() || self.enhanced.iter().any(|s| s.has(reply.enhanced)))
             && (!self.declared_only || hop == NextHop::Declared)
-            && one_of(self.says)
-            && one_of(self.and_says)
+            && one_of(self.phrases)
+            && one_of(self.and_phrases)
     }
 }
 
-impl Status {
+impl StatusPattern {
     fn has(&self, enhanced: Option<EnhancedCode>) -> bool {
         match (self, enhanced) {
-            (Status::Absent, None) => true,
-            (Status::Subject(subject), Some(code)) => code.subject == *subject,
-            (Status::Details(subject, from, to), Some(code)) => {
+            (StatusPattern::Absent, None) => true,
+            (StatusPattern::Subject(subject), Some(code)) => code.subject == *subject,
+            (StatusPattern::Details(subject, from, to), Some(code)) => {
                 code.subject == *subject && (*from..=*to).contains(&code.detail)
             }
             _ => false,
@@ -134,7 +134,7 @@ impl ReplyText {
     /// Stands for any IP address, also in the table.
     const IP: &'static str = "192.0.2.1";
 
-    fn of(text: &str, stage: Stage) -> ReplyText {
+    fn normalize(text: &str, stage: Stage) -> ReplyText {
         let text = text[..text.floor_char_boundary(TEXT_BYTES_READ)].to_ascii_lowercase();
         let text = without_local_parts(&text);
         // Once the server has seen the content, a URL in its reply may be the sender's.
@@ -170,11 +170,11 @@ impl ReplyText {
         ReplyText(words)
     }
 
-    fn say_any(&self, phrases: &[&str]) -> bool {
-        phrases.iter().any(|phrase| self.say(phrase))
+    fn contains_any(&self, phrases: &[&str]) -> bool {
+        phrases.iter().any(|phrase| self.contains_phrase(phrase))
     }
 
-    fn say(&self, phrase: &str) -> bool {
+    fn contains_phrase(&self, phrase: &str) -> bool {
         let words = self.0.as_bytes();
         // A space stands before the first word and after the last one.
         let stands_alone =

@@ -3,7 +3,7 @@
 use mail::code::report;
 use mail::{EnhancedCode, Reply};
 
-use crate::client::meaning::{About, NextHop};
+use crate::client::meaning::{FailureScope, NextHop};
 use crate::client::types::{Failure, RecipientOutcome, Stage, Verdict};
 
 impl Stage {
@@ -27,8 +27,8 @@ impl Stage {
 
 impl Verdict {
     /// 5yz fails for good where it is about the message (RFC 5321 4.2.1). Everything else that is no success comes again.
-    fn of_refusal(reply: &Reply, about: About) -> Verdict {
-        match reply.is_permanent() && about == About::Message {
+    fn from_rejection(reply: &Reply, about: FailureScope) -> Verdict {
+        match reply.is_permanent() && about == FailureScope::Message {
             true => Verdict::Failed,
             false => Verdict::Deferred,
         }
@@ -43,8 +43,8 @@ impl Verdict {
             Verdict::Failed => 5,
         };
         // A success where none was due is no success of anything.
-        match reply.enhanced.filter(|said| said.class != 2 || class == 2) {
-            Some(said) => EnhancedCode { class, ..said },
+        match reply.enhanced.filter(|code| code.class != 2 || class == 2) {
+            Some(code) => EnhancedCode { class, ..code },
             None if stage == Stage::Greeting => report::NOT_ACCEPTING,
             None => EnhancedCode::new(class, 0, 0),
         }
@@ -53,21 +53,21 @@ impl Verdict {
 
 impl Failure {
     /// The next hop's own words.
-    pub(super) fn of(reply: Reply, stage: Stage, hop: NextHop) -> Failure {
+    pub(super) fn from_reply(reply: Reply, stage: Stage, hop: NextHop) -> Failure {
         let about = match reply.is_success() {
-            true => About::Session,
-            false => About::of(&reply, stage, hop),
+            true => FailureScope::Session,
+            false => FailureScope::classify(&reply, stage, hop),
         };
-        Failure::about(reply, stage, about)
+        Failure::with_scope(reply, stage, about)
     }
 
     /// The same, if it is known what they are about.
-    pub(super) fn about(reply: Reply, stage: Stage, about: About) -> Failure {
-        let verdict = Verdict::of_refusal(&reply, about);
+    pub(super) fn with_scope(reply: Reply, stage: Stage, about: FailureScope) -> Failure {
+        let verdict = Verdict::from_rejection(&reply, about);
         Failure {
             stage,
             verdict,
-            about,
+            scope: about,
             enhanced: verdict.enhanced(&reply, stage),
             text: reply.text.replace('\n', " "),
             reply: Some(reply),
@@ -78,7 +78,7 @@ impl Failure {
     pub(super) fn outcome(&self, ambiguous: bool) -> RecipientOutcome {
         RecipientOutcome {
             verdict: self.verdict,
-            about: self.about,
+            scope: self.scope,
             reply: self.reply.clone(),
             enhanced: self.enhanced,
             text: self.text.clone(),
@@ -90,13 +90,13 @@ impl Failure {
 
 impl RecipientOutcome {
     /// What a reply means for one recipient.
-    pub(super) fn of(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
+    pub(super) fn from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
         if !reply.is_success() {
-            return Failure::of(reply.clone(), stage, hop).outcome(false);
+            return Failure::from_reply(reply.clone(), stage, hop).outcome(false);
         }
         RecipientOutcome {
             verdict: Verdict::Delivered,
-            about: About::Message,
+            scope: FailureScope::Message,
             enhanced: Verdict::Delivered.enhanced(reply, stage),
             text: reply.text.replace('\n', " "),
             reply: Some(reply.clone()),

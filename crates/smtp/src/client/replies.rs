@@ -3,9 +3,9 @@
 use mail::Reply;
 use mail::code::report;
 
-use crate::client::meaning::{About, NextHop};
+use crate::client::meaning::{FailureScope, NextHop};
 use crate::client::types::{Failure, Output, RecipientOutcome, Stage, Tls, Verdict};
-use crate::client::{Session, State, Step};
+use crate::client::{ClientState, Session, Step};
 use crate::extension::Extensions;
 
 impl Session {
@@ -14,28 +14,30 @@ impl Session {
         let Some(step) = self.expected.pop_front() else {
             // Nothing was asked. Within content it is a refusal come early, else a farewell; both end the session.
             self.output.clear();
-            return self.end(self.refusal(reply, stage));
+            return self.end(self.failure_from_reply(reply, stage));
         };
         // RFC 5321 3.8: 421 may answer anything, and the next hop closes after it.
-        if reply.closes() && step != Step::Quit {
-            return self.end(self.refusal(reply, stage));
+        if reply.closes_connection() && step != Step::Quit {
+            return self.end(self.failure_from_reply(reply, stage));
         }
         self.await_reply();
         match step {
-            Step::Greeting => self.greeted(reply),
-            Step::Ehlo | Step::Helo if self.is_own_relay(&reply) => self.loops_back(),
-            Step::Ehlo => self.hello(reply),
+            Step::Greeting => self.greeting_reply(reply),
+            Step::Ehlo | Step::Helo if self.is_own_relay(&reply) => self.fail_routing_loop(),
+            Step::Ehlo => self.ehlo_reply(reply),
             Step::StartTls => self.starttls_reply(reply),
             Step::Auth => self.login_reply(reply),
             // A server that knows no EHLO knows no STARTTLS.
-            Step::Helo if reply.is_success() && self.must_not_go_on() => self.no_tls(),
+            Step::Helo if reply.is_success() && self.required_tls_missing() => {
+                self.fail_tls_required()
+            }
             Step::Helo if reply.is_success() => self.log_in(),
-            Step::Helo => self.end(self.refusal(reply, stage)),
+            Step::Helo => self.end(self.failure_from_reply(reply, stage)),
             // It is an answer to what was before: the next message comes again, on another connection.
             Step::Reset if !reply.is_success() => self.end(Failure {
                 stage,
                 verdict: Verdict::Deferred,
-                about: About::Session,
+                scope: FailureScope::Session,
                 enhanced: report::PROTOCOL,
                 text: format!(
                     "RSET was refused: {} {}",
@@ -49,16 +51,16 @@ impl Session {
         }
     }
 
-    fn greeted(&mut self, reply: Reply) {
+    fn greeting_reply(&mut self, reply: Reply) {
         // 220 by the book, but some say 200 or 250.
         if !reply.is_success() {
-            return self.end(self.refusal(reply, Stage::Greeting));
+            return self.end(self.failure_from_reply(reply, Stage::Greeting));
         }
         self.commands.push_back(Step::Ehlo);
         self.send_commands();
     }
 
-    fn hello(&mut self, reply: Reply) {
+    fn ehlo_reply(&mut self, reply: Reply) {
         if reply.is_success() {
             self.extensions = Extensions::parse(&reply);
             self.extensions.pipelining &= self.config.pipelining;
@@ -66,8 +68,8 @@ impl Session {
                 self.commands.push_back(Step::StartTls);
                 return self.send_commands();
             }
-            if self.must_not_go_on() {
-                return self.no_tls();
+            if self.required_tls_missing() {
+                return self.fail_tls_required();
             }
             return self.log_in();
         }
@@ -76,20 +78,20 @@ impl Session {
             self.commands.push_back(Step::Helo);
             return self.send_commands();
         }
-        self.end(self.refusal(reply, Stage::Hello));
+        self.end(self.failure_from_reply(reply, Stage::Hello));
     }
 
     fn is_own_relay(&self, reply: &Reply) -> bool {
         let own_mark = self.config.own_mark.as_ref();
-        own_mark.is_some_and(|mark| mark.is_in(reply))
+        own_mark.is_some_and(|mark| mark.matches_reply(reply))
     }
 
     /// The mail waits, because a route is wrong and can be corrected.
-    fn loops_back(&mut self) {
+    fn fail_routing_loop(&mut self) {
         self.end(Failure {
             stage: Stage::Hello,
             verdict: Verdict::Deferred,
-            about: About::Session,
+            scope: FailureScope::Session,
             reply: None,
             // RFC 3463 X.4.6: routing loop detected.
             enhanced: mail::EnhancedCode::new(4, 4, 6),
@@ -97,7 +99,7 @@ impl Session {
         });
     }
 
-    fn must_not_go_on(&self) -> bool {
+    fn required_tls_missing(&self) -> bool {
         self.config.tls == Tls::Required && !self.tls
     }
 
@@ -105,29 +107,29 @@ impl Session {
         if reply.is_success() {
             self.flush();
             self.input.clear();
-            self.state = State::Securing;
+            self.state = ClientState::TlsHandshake;
             return self.pending.push_back(Output::StartTls);
         }
         // RFC 3207 section 4: the client decides whether to go on without.
-        match self.must_not_go_on() {
+        match self.required_tls_missing() {
             true => self.end(Failure {
                 verdict: Verdict::Deferred,
                 enhanced: report::NO_TLS,
-                ..self.refusal(reply, Stage::StartTls)
+                ..self.failure_from_reply(reply, Stage::StartTls)
             }),
             false => self.log_in(),
         }
     }
 
     /// TLS must be, and is not offered. The next attempt may find it.
-    fn no_tls(&mut self) {
+    fn fail_tls_required(&mut self) {
         self.end(Failure {
             stage: Stage::StartTls,
             verdict: Verdict::Deferred,
             // Where we have an account we should know the right port.
-            about: match self.config.login {
-                Some(_) => About::Setup,
-                None => About::Session,
+            scope: match self.config.login {
+                Some(_) => FailureScope::Setup,
+                None => FailureScope::Session,
             },
             reply: None,
             enhanced: report::NO_TLS,
@@ -136,20 +138,20 @@ impl Session {
     }
 
     /// The handshake is done: all begins anew (RFC 3207 section 4.2).
-    pub(super) fn secured(&mut self) {
+    pub(super) fn tls_established(&mut self) {
         self.tls = true;
         self.extensions = Extensions::default();
-        self.state = State::Talking;
+        self.state = ClientState::AwaitingReply;
         self.commands.push_back(Step::Ehlo);
         self.send_commands();
     }
 
     fn transaction_reply(&mut self, step: Step, reply: Reply, stage: Stage) {
-        if self.login_has_ended(step, &reply, stage) {
-            return self.end(Failure::about(reply, stage, About::Setup));
+        if self.login_expired(step, &reply, stage) {
+            return self.end(Failure::with_scope(reply, stage, FailureScope::Setup));
         }
         if self.bdat_is_unknown(step, &reply) {
-            return self.end(Failure::about(reply, stage, About::Session));
+            return self.end(Failure::with_scope(reply, stage, FailureScope::Session));
         }
         let hop = self.config.next_hop;
         let Some(current) = &mut self.current else {
@@ -157,26 +159,29 @@ impl Session {
         };
         match step {
             Step::Mail if !reply.is_success() => {
-                current.decide_rest(&Failure::of(reply, stage, hop).outcome(false));
+                current.decide_rest(&Failure::from_reply(reply, stage, hop).outcome(false));
                 self.commands.clear();
             }
-            Step::Mail => current.begun = true,
+            Step::Mail => current.mail_accepted = true,
             Step::Rcpt(number) if reply.is_success() => current.accept(number),
             Step::Rcpt(number) => {
-                current.decide(number, Failure::of(reply, stage, hop).outcome(false));
+                current.decide(
+                    number,
+                    Failure::from_reply(reply, stage, hop).outcome(false),
+                );
             }
             Step::Data => return self.data_reply(reply),
             Step::Chunk => return self.chunk_reply(reply),
             Step::FinalDot => {
                 // RFC 3030 section 2: after a failed BDAT only RSET makes the state of the transaction known.
-                self.wants_reset = current.held.is_some() && !reply.is_success();
+                self.needs_reset = current.chunks.is_some() && !reply.is_success();
                 let outcome = final_outcome(&reply, stage, hop);
                 current.decide_rest(&outcome);
             }
             Step::FinalDotFor(number) => current.decide(number, final_outcome(&reply, stage, hop)),
             _ => {}
         }
-        self.go_on(step);
+        self.advance_transaction(step);
     }
 
     fn data_reply(&mut self, reply: Reply) {
@@ -192,14 +197,14 @@ impl Session {
                 self.expected.push_back(Step::LoneDot);
                 return self.await_reply();
             }
-            _ => current.decide_rest(&Failure::of(reply, Stage::Data, hop).outcome(false)),
+            _ => current.decide_rest(&Failure::from_reply(reply, Stage::Data, hop).outcome(false)),
         }
-        self.wants_reset = current.begun;
-        self.go_on(Step::Data);
+        self.needs_reset = current.mail_accepted;
+        self.advance_transaction(Step::Data);
     }
 
     /// After a reply: the next command, or the end of the transaction.
-    fn go_on(&mut self, step: Step) {
+    fn advance_transaction(&mut self, step: Step) {
         if !self.expected.is_empty() {
             return;
         }
@@ -208,18 +213,18 @@ impl Session {
             .as_ref()
             .is_some_and(|current| current.accepted().is_empty());
         if let (Step::Rcpt(_), Some(current)) = (step, &self.current)
-            && current.held.is_some()
+            && current.chunks.is_some()
         {
             // Unlike DATA, BDAT brings its content along: it waits until somebody is known to take it.
             if !nobody {
                 return self.ask_content();
             }
-            self.wants_reset = current.begun;
+            self.needs_reset = current.mail_accepted;
         }
         if self.commands.front() == Some(&Step::Data) && nobody {
             // Without PIPELINING the next hop is not even asked for content.
             self.commands.clear();
-            self.wants_reset = matches!(step, Step::Rcpt(_));
+            self.needs_reset = matches!(step, Step::Rcpt(_));
         }
         match self.commands.is_empty() {
             true => self.finish(),
@@ -230,7 +235,7 @@ impl Session {
 
 /// 3yz after the final dot is nothing that RFC 5321 knows: whether the message was taken is open.
 fn final_outcome(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
-    let outcome = RecipientOutcome::of(reply, stage, hop);
+    let outcome = RecipientOutcome::from_reply(reply, stage, hop);
     RecipientOutcome {
         ambiguous: reply.is_intermediate(),
         ..outcome

@@ -4,42 +4,42 @@ use bytes::Bytes;
 use mail::code::report;
 use mail::{EnhancedCode, MessageDsn, Reply};
 
-use crate::client::chunks::Held;
-use crate::client::meaning::{About, NextHop};
+use crate::client::chunks::ChunkBuffer;
+use crate::client::meaning::{FailureScope, NextHop};
 use crate::client::types::{
     Failure, Outcome, Output, Question, RecipientOutcome, Stage, Transaction, Verdict,
 };
-use crate::client::{Session, State, Step};
+use crate::client::{ClientState, Session, Step};
 use crate::command::{Command, MailParameters};
 use crate::dot::Encoder;
 use crate::limits;
 
 /// A transaction on its way.
 #[derive(Debug)]
-pub(super) struct Current {
+pub(super) struct ActiveTransaction {
     transaction: Transaction,
     /// `None`: taken by RCPT, or not decided yet.
     results: Vec<Option<RecipientOutcome>>,
     accepted: Vec<usize>,
     encoder: Encoder,
     /// Content goes by BDAT; this much of it is not sent yet.
-    pub(super) held: Option<Held>,
+    pub(super) chunks: Option<ChunkBuffer>,
     /// MAIL was taken: the next hop holds a transaction until it ends or is reset.
-    pub(super) begun: bool,
+    pub(super) mail_accepted: bool,
     /// The final dot left: the message may be the next hop's.
     past_dot: bool,
 }
 
-impl Current {
-    fn new(transaction: Transaction) -> Current {
+impl ActiveTransaction {
+    fn new(transaction: Transaction) -> ActiveTransaction {
         let results = vec![None; transaction.envelope.recipients.len()];
-        Current {
+        ActiveTransaction {
             transaction,
             results,
             accepted: Vec::new(),
             encoder: Encoder::default(),
-            held: None,
-            begun: false,
+            chunks: None,
+            mail_accepted: false,
             past_dot: false,
         }
     }
@@ -69,15 +69,16 @@ impl Current {
     }
 
     /// The session ended within the transaction. Lost after the dot without a reply, the message may be delivered.
-    pub(super) fn cut_short(mut self, failure: &Failure) -> Outcome {
+    pub(super) fn abort(mut self, failure: &Failure) -> Outcome {
         self.decide_rest(&failure.outcome(self.past_dot && failure.reply.is_none()));
         self.into_outcome()
     }
 
     pub(super) fn into_outcome(self) -> Outcome {
         // Whoever has no verdict here was never asked about: that is nobody's failure.
-        let undecided =
-            || Failure::of(Reply::try_again(), Stage::Data, NextHop::default()).outcome(false);
+        let undecided = || {
+            Failure::from_reply(Reply::try_again(), Stage::Data, NextHop::default()).outcome(false)
+        };
         Outcome {
             recipients: self
                 .results
@@ -91,37 +92,37 @@ impl Current {
 impl Session {
     /// Begins a transaction, or says at once why the next hop cannot take it.
     pub(super) fn begin(&mut self, transaction: Transaction) {
-        let refused = self.refuse_before(&transaction);
-        let mut current = Current::new(transaction);
+        let refused = self.check_preconditions(&transaction);
+        let mut current = ActiveTransaction::new(transaction);
         if let Some(failure) = refused {
             self.pending
-                .push_back(Output::Done(current.cut_short(&failure)));
+                .push_back(Output::Done(current.abort(&failure)));
             return self.ready();
         }
-        if std::mem::take(&mut self.wants_reset) {
+        if std::mem::take(&mut self.needs_reset) {
             self.commands.push_back(Step::Reset);
         }
         self.commands.push_back(Step::Mail);
         self.commands
             .extend((0..current.results.len()).map(Step::Rcpt));
         match self.uses_chunks() {
-            true => current.held = Some(Held::default()),
+            true => current.chunks = Some(ChunkBuffer::default()),
             false => self.commands.push_back(Step::Data),
         }
         current.accepted.reserve(current.results.len());
         self.current = Some(current);
-        self.state = State::Talking;
+        self.state = ClientState::AwaitingReply;
         self.send_commands();
     }
 
     /// What the next hop said in EHLO that it cannot take. For good: another attempt finds the same.
-    fn refuse_before(&self, transaction: &Transaction) -> Option<Failure> {
+    fn check_preconditions(&self, transaction: &Transaction) -> Option<Failure> {
         let fail = |enhanced: EnhancedCode, text: &str| {
             let text = text.to_owned();
             Some(Failure {
                 stage: Stage::Mail,
                 verdict: Verdict::Failed,
-                about: About::Message,
+                scope: FailureScope::Message,
                 reply: None,
                 enhanced,
                 text,
@@ -184,7 +185,7 @@ impl Session {
     }
 
     fn mail_parameters(&self) -> MailParameters {
-        let Some(Current { transaction, .. }) = &self.current else {
+        let Some(ActiveTransaction { transaction, .. }) = &self.current else {
             return MailParameters::default();
         };
         MailParameters {
@@ -203,7 +204,7 @@ impl Session {
 
     /// Content is next.
     pub(super) fn ask_content(&mut self) {
-        self.state = State::Content;
+        self.state = ClientState::Content;
         self.deadline = self.now + self.config.timeouts.block;
         self.pending.push_back(Output::Ask(Question::Body));
     }
@@ -214,7 +215,7 @@ impl Session {
             return;
         };
         self.deadline = self.now + self.config.timeouts.block;
-        if current.held.is_some() {
+        if current.chunks.is_some() {
             return self.chunk_content(bytes, last);
         }
         if bytes.len() > limits::GATHERED_CONTENT_BYTES_MAX && current.encoder.is_plain(&bytes) {
@@ -229,8 +230,10 @@ impl Session {
         }
         if last {
             current.encoder.finish_line(&mut self.output);
-            self.state = State::AtDot;
-            return self.pending.push_back(Output::Ask(Question::PastDot));
+            self.state = ClientState::AtDot;
+            return self
+                .pending
+                .push_back(Output::Ask(Question::ConfirmFinalDot));
         }
         if self.output.len() > limits::GATHERED_CONTENT_BYTES_MAX {
             self.flush();
@@ -253,11 +256,11 @@ impl Session {
             ),
             false => self.expected.push_back(Step::FinalDot),
         }
-        match &mut current.held {
+        match &mut current.chunks {
             Some(held) => held.write_last(&mut self.output),
             None => self.output.extend_from_slice(b".\r\n"),
         }
-        self.state = State::Talking;
+        self.state = ClientState::AwaitingReply;
         self.await_reply();
     }
 
@@ -271,7 +274,7 @@ impl Session {
 
     pub(super) fn ready(&mut self) {
         self.flush();
-        self.state = State::Idle;
+        self.state = ClientState::Idle;
         self.pending.push_back(Output::Ask(Question::Next));
     }
 }

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mail::{EnhancedCode, Envelope, Host, Reply};
-use sasl::client::{Credentials, Selection};
+use sasl::client::{Credentials, MechanismSelection};
 
-use crate::client::meaning::{About, NextHop};
+use crate::client::meaning::{FailureScope, NextHop};
 use crate::limits;
 
 /// What is the same for all messages of a connection.
@@ -28,7 +28,7 @@ pub struct Config {
     /// hop's.
     pub login: Option<Credentials>,
     /// Which mechanisms the login may use.
-    pub mechanisms: Selection,
+    pub mechanisms: MechanismSelection,
     /// For the login, by chance and new for each connection: printable ASCII without a comma.
     pub nonce: String,
     /// The session ends if the server shows this mark: it is our own relay, which would give the mail the rights of our address.
@@ -60,7 +60,7 @@ impl Config {
             chunking: false,
             tls: Tls::Off,
             login: None,
-            mechanisms: Selection::Any,
+            mechanisms: MechanismSelection::Any,
             nonce: String::new(),
             own_mark: None,
             timeouts: Timeouts::default(),
@@ -124,7 +124,7 @@ pub enum Output {
     Done(Outcome),
     /// The session ended while no transaction was on its way: what was to be sent over it was not tried.
     Broken(Failure),
-    /// Start the TLS handshake, then tell with [`Answer::Secured`], or with [`super::Session::lost`] that it failed. What the
+    /// Start the TLS handshake, then tell with [`Answer::Secured`], or with [`super::Session::connection_lost`] that it failed. What the
     /// driver itself holds of the next hop's octets came in clear: it throws that away, as the session does.
     StartTls,
     /// Nothing more until input, an answer, or this moment.
@@ -144,7 +144,7 @@ pub enum Question {
     /// All content but the end is written. After [`Answer::Proceed`] the final dot leaves, and from then on the message
     /// may be the next hop's: write that down first. [`Answer::Abort`] closes without the dot. With BDAT the chunk that is
     /// marked LAST stands for the dot, here and in [`Stage::FinalDot`].
-    PastDot,
+    ConfirmFinalDot,
 }
 
 /// What the driver brings.
@@ -161,9 +161,9 @@ pub enum Answer {
         /// Nothing follows.
         last: bool,
     },
-    /// To [`Question::PastDot`].
+    /// To [`Question::ConfirmFinalDot`].
     Proceed,
-    /// To [`Question::Body`] and [`Question::PastDot`]: close the connection without the final dot, so that nothing is
+    /// To [`Question::Body`] and [`Question::ConfirmFinalDot`]: close the connection without the final dot, so that nothing is
     /// delivered (RFC 5321 4.1.1.10 bids the server to drop what is incomplete).
     Abort,
     /// To [`Output::StartTls`]: the handshake is done.
@@ -183,7 +183,7 @@ pub struct RecipientOutcome {
     /// What it means.
     pub verdict: Verdict,
     /// What a refusal is about; without a reply, the session, or the message that we did not offer.
-    pub about: About,
+    pub scope: FailureScope,
     /// What the next hop said; `None`: it said nothing, or we did not ask.
     pub reply: Option<Reply>,
     /// The next hop's code, or ours where it gave none.
@@ -242,7 +242,7 @@ pub struct Failure {
     /// [`Verdict::Failed`] after 5yz about the message, else [`Verdict::Deferred`].
     pub verdict: Verdict,
     /// What it is about.
-    pub about: About,
+    pub scope: FailureScope,
     /// What the next hop said.
     pub reply: Option<Reply>,
     /// Its code, or ours where it gave none.

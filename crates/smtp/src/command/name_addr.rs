@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_is_found_in_any_decoration() {
+    fn extracts_address_from_name_addr_forms() {
         for path in [
             "<a@b.example>",
             "a@b.example",

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mail::{MessageDsn, Notify, RecipientDsn, Returned};
+use mail::{MessageDsn, Notify, RecipientDsn, ReturnContent};
 
 use super::CommandError;
 use crate::extension::MT_PRIORITY;
@@ -35,8 +35,8 @@ impl fmt::Display for MailParameters {
             f.write_str(" SMTPUTF8")?;
         }
         match self.dsn.returned {
-            Some(Returned::Whole) => f.write_str(" RET=FULL")?,
-            Some(Returned::Header) => f.write_str(" RET=HDRS")?,
+            Some(ReturnContent::Whole) => f.write_str(" RET=FULL")?,
+            Some(ReturnContent::Header) => f.write_str(" RET=HDRS")?,
             None => {}
         }
         if !self.dsn.envid.is_empty() {
@@ -80,13 +80,13 @@ impl MailParameters {
                 2
             } else if keyword.eq_ignore_ascii_case("RET") {
                 parameters.dsn.returned = Some(match value {
-                    Some(v) if v.eq_ignore_ascii_case("FULL") => Returned::Whole,
-                    Some(v) if v.eq_ignore_ascii_case("HDRS") => Returned::Header,
+                    Some(v) if v.eq_ignore_ascii_case("FULL") => ReturnContent::Whole,
+                    Some(v) if v.eq_ignore_ascii_case("HDRS") => ReturnContent::Header,
                     _ => return Err(CommandError::BadArguments),
                 });
                 3
             } else if keyword.eq_ignore_ascii_case("ENVID") {
-                let envid = value.filter(|value| MessageDsn::is_envid(value));
+                let envid = value.filter(|value| MessageDsn::is_valid_envid(value));
                 parameters.dsn.envid = envid.ok_or(CommandError::BadArguments)?.to_owned();
                 4
             } else if keyword.eq_ignore_ascii_case("AUTH") {
@@ -119,7 +119,7 @@ fn parse_priority(value: &str) -> Option<i8> {
 }
 
 /// Those of RCPT (RFC 3461 section 4).
-pub(super) fn of_rcpt(text: &str) -> Result<RecipientDsn, CommandError> {
+pub(super) fn parse_rcpt_parameters(text: &str) -> Result<RecipientDsn, CommandError> {
     let mut dsn = RecipientDsn::default();
     let mut has_original = false;
     for word in text.split_ascii_whitespace() {
@@ -128,7 +128,7 @@ pub(super) fn of_rcpt(text: &str) -> Result<RecipientDsn, CommandError> {
             dsn.notify = Some(Notify::parse(value).ok_or(CommandError::BadArguments)?);
         } else if keyword.eq_ignore_ascii_case("ORCPT") && !has_original {
             has_original = true;
-            dsn.original = RecipientDsn::parse_original(value).ok_or(CommandError::BadArguments)?;
+            dsn.original = RecipientDsn::parse_orcpt(value).ok_or(CommandError::BadArguments)?;
         } else if ["NOTIFY", "ORCPT"].contains(&&*keyword.to_ascii_uppercase()) {
             return Err(CommandError::BadArguments);
         } else {
@@ -173,14 +173,14 @@ mod tests {
             let parsed = MailParameters::parse(&format!("MT-PRIORITY{rest}"));
             assert_eq!(parsed, Err(CommandError::BadPriority), "{rest}");
         }
-        let at_rcpt = of_rcpt("MT-PRIORITY=1");
+        let at_rcpt = parse_rcpt_parameters("MT-PRIORITY=1");
         assert_eq!(at_rcpt, Err(CommandError::UnknownParameter));
     }
 
     #[test]
     fn raw_utf8_in_orcpt_is_escaped() {
         let stored = |value: &str| {
-            of_rcpt(&format!("ORCPT={value}"))
+            parse_rcpt_parameters(&format!("ORCPT={value}"))
                 .ok()
                 .map(|dsn| dsn.original)
         };

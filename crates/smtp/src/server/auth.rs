@@ -16,7 +16,7 @@ use sasl::server::{Exchange, Step};
 use sasl::{Mechanism, Secret, line};
 
 use crate::limits;
-use crate::server::{Answer, Asked, Question, Session, StartTls, State};
+use crate::server::{Answer, PendingCommand, Question, ServerState, Session, StartTls};
 
 /// One login on its way.
 pub(super) struct Login {
@@ -41,7 +41,9 @@ impl Session {
     /// How the client is logging in, while [`Question::Login`] is open.
     pub fn login_with(&self) -> Option<Mechanism> {
         match &self.state {
-            State::Asking(Asked::Login(login)) => Some(login.exchange.mechanism()),
+            ServerState::AwaitingDecision(PendingCommand::Login(login)) => {
+                Some(login.exchange.mechanism())
+            }
             _ => None,
         }
     }
@@ -49,7 +51,8 @@ impl Session {
     /// What the reply to EHLO offers: only what can be used. After a login too, for programs look for it before they ask, and take 503
     /// for a yes.
     pub(super) fn mechanisms(&self) -> &[Mechanism] {
-        let in_clear = self.config.auth.in_clear && self.config.starttls != StartTls::Required;
+        let in_clear =
+            self.config.auth.allow_plaintext && self.config.starttls != StartTls::Required;
         match self.tls || in_clear {
             true => &self.config.auth.mechanisms,
             false => &[],
@@ -60,7 +63,7 @@ impl Session {
     pub(super) fn line_bytes_max(&self) -> usize {
         let verb = self.input.get(..5).unwrap_or_default();
         let is_login =
-            matches!(self.state, State::LoggingIn(_)) || verb.eq_ignore_ascii_case(b"AUTH ");
+            matches!(self.state, ServerState::LoggingIn(_)) || verb.eq_ignore_ascii_case(b"AUTH ");
         match is_login {
             true => limits::AUTH_LINE_BYTES_MAX,
             false => limits::COMMAND_LINE_BYTES_MAX,
@@ -68,7 +71,7 @@ impl Session {
     }
 
     /// What MAIL hears before the login that must be; `None`: it may go on.
-    pub(super) fn wants_login(&self) -> Option<Reply> {
+    pub(super) fn login_required_reply(&self) -> Option<Reply> {
         if !self.config.auth.required || self.authenticated {
             return None;
         }
@@ -104,8 +107,8 @@ impl Session {
                 self.challenge(login, &opening);
             }
             // An empty response could not be told from none.
-            Some("=") => self.hear(login, ""),
-            Some(response) => self.hear(login, response),
+            Some("=") => self.handle_sasl_response(login, ""),
+            Some(response) => self.handle_sasl_response(login, response),
         }
     }
 
@@ -114,15 +117,15 @@ impl Session {
         let (refused, mechanism) = (self.refused.len(), login.exchange.mechanism());
         match std::str::from_utf8(response).map(str::trim_ascii_end) {
             Ok("*") => self.refuse(Reply::auth_cancelled()),
-            Ok(response) => self.hear(login, response),
+            Ok(response) => self.handle_sasl_response(login, response),
             Err(_) => self.refuse(Reply::auth_malformed()),
         }
-        self.note_command(refused, || format!("AUTH {mechanism}"));
+        self.attach_rejected_command(refused, || format!("AUTH {mechanism}"));
     }
 
-    fn hear(&mut self, mut login: Box<Login>, response: &str) {
-        let octets = line::decode(response);
-        match octets.and_then(|octets| login.exchange.response(&octets).ok()) {
+    fn handle_sasl_response(&mut self, mut login: Box<Login>, response: &str) {
+        let bytes = line::decode(response);
+        match bytes.and_then(|bytes| login.exchange.response(&bytes).ok()) {
             Some(step) => self.log_in(login, step),
             None => self.refuse(Reply::auth_malformed()),
         }
@@ -138,7 +141,7 @@ impl Session {
                 login.exchange.refused()
             }
             // Nothing is wrong with the token of a client that is to come again.
-            Answer::Refuse(reply) => return self.answer_refusal(reply),
+            Answer::Refuse(reply) => return self.send_rejection(reply),
             _ => return self.refuse(Reply::auth_unavailable()),
         };
         self.log_in(login, step);
@@ -146,27 +149,29 @@ impl Session {
 
     fn log_in(&mut self, login: Box<Login>, step: Step) {
         match step {
-            Step::Challenge(octets) => self.challenge(login, &octets),
-            Step::Ask(question) => self.ask(Asked::Login(login), Question::Login(question)),
+            Step::Challenge(bytes) => self.challenge(login, &bytes),
+            Step::Ask(question) => {
+                self.ask(PendingCommand::Login(login), Question::Login(question))
+            }
             Step::Accepted => {
                 self.authenticated = true;
                 // Whoever logs in submits mail.
-                self.submits();
-                self.say(&Reply::auth_ok());
+                self.enable_line_normalization();
+                self.queue_reply(&Reply::auth_ok());
             }
             Step::Refused => {
                 let reply = login.refusal.unwrap_or_else(Reply::auth_failed);
-                self.answer_refusal(reply);
+                self.send_rejection(reply);
             }
         }
     }
 
     /// 334 is no [`Reply`]: a line of one would be cut where it is too long for people.
-    fn challenge(&mut self, login: Box<Login>, octets: &[u8]) {
-        let text = line::encode(octets);
+    fn challenge(&mut self, login: Box<Login>, bytes: &[u8]) {
+        let text = line::encode(bytes);
         for part in ["334 ", text.expose(), "\r\n"] {
             self.replies.extend_from_slice(part.as_bytes());
         }
-        self.state = State::LoggingIn(login);
+        self.state = ServerState::LoggingIn(login);
     }
 }

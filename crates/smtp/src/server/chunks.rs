@@ -13,9 +13,9 @@ use mail::Reply;
 
 use crate::dot::Decoder;
 use crate::extension::CHUNKING;
-use crate::line_ends::LineEnds;
+use crate::line_ends::LineEndingNormalizer;
 use crate::server::content::Content;
-use crate::server::{Answer, Asked, Question, Session, StartTls, State};
+use crate::server::{Answer, PendingCommand, Question, ServerState, Session, StartTls};
 
 /// What one BDAT announces.
 #[derive(Clone, Copy, Debug)]
@@ -27,21 +27,21 @@ pub(super) struct Chunk {
 
 /// What is known of a message that comes in chunks, beside its content.
 #[derive(Debug)]
-pub(super) struct Chunks {
-    present: Chunk,
+pub(super) struct BdatState {
+    current: Chunk,
     /// Octets of the present chunk that are still to come.
     left: u64,
     /// Line ends are repaired for every client, because none of them can end a counted chunk.
-    repairs: LineEnds,
+    repairs: LineEndingNormalizer,
     /// The message was refused before the present chunk, which is dropped unread.
-    dropped: Option<Refusal>,
+    dropped: Option<RejectionSource>,
 }
 
 /// Whose refusal a dropped chunk gets.
 #[derive(Clone, Copy, Debug)]
-enum Refusal {
+enum RejectionSource {
     /// By the session's own rules.
-    Own,
+    Session,
     /// The driver knows of it.
     Known,
     /// That of an earlier chunk. This one was on its way already, so it is no further error, and it gets the same reply: a client that
@@ -61,7 +61,7 @@ impl Chunk {
     fn parse(line: &[u8]) -> Option<Chunk> {
         let mut words = str::from_utf8(line).ok()?.split_ascii_whitespace().skip(1);
         let digits = words.next()?;
-        let is_number = digits.bytes().all(|octet| octet.is_ascii_digit());
+        let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
         let size = digits.parse().ok().filter(|_| is_number)?;
         let last = match words.next() {
             None => false,
@@ -89,54 +89,54 @@ impl Session {
         let Some(chunk) = Chunk::parse(line) else {
             return self.refuse_and_close(Reply::bad_chunk());
         };
-        if let State::Rejected = self.state {
+        if let ServerState::Rejected = self.state {
             return self.refuse_and_close(Reply::bad_sequence());
         }
         if let Some(content) = self.between_chunks.take() {
             return self.read_chunk(content, chunk);
         }
-        let (reply, whose) = match &self.envelope {
+        let (reply, source) = match &self.envelope {
             _ if self.config.starttls == StartTls::Required && !self.tls => {
-                (Reply::starttls_required(), Refusal::Own)
+                (Reply::starttls_required(), RejectionSource::Session)
             }
-            _ if self.config.withheld.contains(&CHUNKING) => {
-                (Reply::not_implemented(), Refusal::Own)
+            _ if self.config.disabled_extensions.contains(&CHUNKING) => {
+                (Reply::not_implemented(), RejectionSource::Session)
             }
-            None => (Reply::bad_sequence(), Refusal::Own),
+            None => (Reply::bad_sequence(), RejectionSource::Session),
             // Each recipient had its refusal already.
             Some(envelope) if envelope.recipients.is_empty() => {
-                (Reply::no_recipients(), Refusal::Known)
+                (Reply::no_recipients(), RejectionSource::Known)
             }
             Some(envelope) => {
                 let question = Question::Data(Arc::new(envelope.clone()));
-                return self.ask(Asked::FirstChunk(chunk), question);
+                return self.ask(PendingCommand::FirstChunk(chunk), question);
             }
         };
-        self.begin_chunks(chunk, Some((reply, whose)));
+        self.begin_chunks(chunk, Some((reply, source)));
     }
 
     /// The answer to [`Question::Data`]; the state is Command again.
     pub(super) fn first_chunk_answered(&mut self, chunk: Chunk, answer: Answer) {
         let refused = match answer {
             Answer::Accept => None,
-            Answer::Refuse(reply) => Some((reply, Refusal::Known)),
-            _ => Some((Reply::try_again(), Refusal::Own)),
+            Answer::Refuse(reply) => Some((reply, RejectionSource::Known)),
+            _ => Some((Reply::try_again(), RejectionSource::Session)),
         };
         self.begin_chunks(chunk, refused);
     }
 
-    fn begin_chunks(&mut self, chunk: Chunk, refused: Option<(Reply, Refusal)>) {
+    fn begin_chunks(&mut self, chunk: Chunk, refused: Option<(Reply, RejectionSource)>) {
         if refused.is_some() {
-            self.forget();
+            self.abort_transaction();
         }
         let (reply, dropped) = refused.unzip();
         let mut content = Box::new(Content::new(self.now, &self.config));
-        content.decoder = Decoder::counted();
+        content.decoder = Decoder::for_bdat();
         content.refused = reply;
-        content.chunks = Some(Chunks {
-            present: chunk,
+        content.chunks = Some(BdatState {
+            current: chunk,
             left: chunk.size,
-            repairs: LineEnds::counted(),
+            repairs: LineEndingNormalizer::for_bdat(),
             dropped,
         });
         self.read_chunk(content, chunk);
@@ -145,38 +145,38 @@ impl Session {
     fn read_chunk(&mut self, mut content: Box<Content>, chunk: Chunk) {
         content.heard(self.now);
         if let Some(chunks) = &mut content.chunks {
-            (chunks.present, chunks.left) = (chunk, chunk.size);
+            (chunks.current, chunks.left) = (chunk, chunk.size);
         }
-        self.state = State::Content(content);
+        self.state = ServerState::Content(content);
         // An empty chunk waits for no input.
         self.step_chunk();
     }
 
     /// Takes what there is of the present chunk.
     pub(super) fn step_chunk(&mut self) {
-        let State::Content(content) = &mut self.state else {
+        let ServerState::Content(content) = &mut self.state else {
             return;
         };
         let Some(chunks) = &mut content.chunks else {
             return;
         };
-        let octets = chunks.left.min(self.input.len() as u64);
-        let sent = self.input.split_to(octets as usize);
-        chunks.left -= octets;
-        let (complete, last) = (chunks.left == 0, chunks.present.last);
+        let count = chunks.left.min(self.input.len() as u64);
+        let sent = self.input.split_to(count as usize);
+        chunks.left -= count;
+        let (complete, last) = (chunks.left == 0, chunks.current.last);
         if chunks.dropped.is_some() {
             content.discard(sent.len());
         } else {
-            content.chunk_bytes += octets;
+            content.chunk_bytes += count;
             self.chunk_content(sent);
             if complete && last {
                 self.end_last_line();
             }
         }
-        let State::Content(content) = &self.state else {
+        let ServerState::Content(content) = &self.state else {
             return;
         };
-        match content.endless(&self.config) {
+        match content.discard_limit_reply(&self.config) {
             Some(reply) => self.refuse_and_close(reply),
             None if !complete => {}
             None if last && content.refused.is_none() => self.ask_commit(),
@@ -185,7 +185,7 @@ impl Session {
     }
 
     fn chunk_content(&mut self, sent: Bytes) {
-        let State::Content(content) = &mut self.state else {
+        let ServerState::Content(content) = &mut self.state else {
             return;
         };
         if let Some(chunks) = &mut content.chunks {
@@ -196,7 +196,7 @@ impl Session {
 
     /// Content may end within a line. It is stored with a CRLF there, as a next hop that takes DATA needs it (RFC 5321 4.1.1.4).
     fn end_last_line(&mut self) {
-        let State::Content(content) = &self.state else {
+        let ServerState::Content(content) = &self.state else {
             return;
         };
         let chunks = content.chunks.as_ref();
@@ -207,28 +207,30 @@ impl Session {
 
     /// The chunk is read, and commits nothing.
     fn answer_chunk(&mut self) {
-        let State::Content(mut content) = std::mem::replace(&mut self.state, State::Command) else {
+        let ServerState::Content(mut content) =
+            std::mem::replace(&mut self.state, ServerState::Command)
+        else {
             return;
         };
         let Some(chunks) = &mut content.chunks else {
             return;
         };
         self.waiting_since = self.now;
-        let (chunk, whose) = (chunks.present, chunks.dropped);
+        let (chunk, source) = (chunks.current, chunks.dropped);
         let refused = content.refused.clone();
-        chunks.dropped = refused.as_ref().map(|_| Refusal::Repeated);
-        match (refused, whose) {
-            (Some(reply), None | Some(Refusal::Own)) => self.refuse(reply),
-            (Some(reply), Some(Refusal::Known)) => self.answer_refusal(reply),
+        chunks.dropped = refused.as_ref().map(|_| RejectionSource::Repeated);
+        match (refused, source) {
+            (Some(reply), None | Some(RejectionSource::Session)) => self.refuse(reply),
+            (Some(reply), Some(RejectionSource::Known)) => self.send_rejection(reply),
             (refused, _) => {
                 let reply = refused.unwrap_or_else(Reply::chunk_ok);
                 match chunk.size {
-                    0 => self.idle(reply),
-                    _ => self.say(&reply),
+                    0 => self.reply_to_idle_command(reply),
+                    _ => self.queue_reply(&reply),
                 }
             }
         }
-        if !chunk.last && matches!(self.state, State::Command) {
+        if !chunk.last && matches!(self.state, ServerState::Command) {
             self.between_chunks = Some(content);
         }
     }

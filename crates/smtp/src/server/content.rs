@@ -9,15 +9,15 @@ use mail::header::HeaderScanner;
 
 use crate::dot::Decoder;
 use crate::limits;
-use crate::server::chunks::Chunks;
-use crate::server::{Answer, Commit, Config, Output, Question, Session, State};
+use crate::server::chunks::BdatState;
+use crate::server::{Answer, Commit, Config, Output, Question, ServerState, Session};
 
 /// What is known while content comes in.
 #[derive(Debug)]
 pub(super) struct Content {
     pub(super) decoder: Decoder,
     /// It comes by BDAT.
-    pub(super) chunks: Option<Chunks>,
+    pub(super) chunks: Option<BdatState>,
     scanner: HeaderScanner,
     /// The header block is above its limit.
     header_too_large: bool,
@@ -32,7 +32,7 @@ pub(super) struct Content {
     pub(super) refused: Option<Reply>,
     discarded: u64,
     begun: Instant,
-    heard: Instant,
+    last_input: Instant,
 }
 
 impl Content {
@@ -48,23 +48,23 @@ impl Content {
             refused: None,
             discarded: 0,
             begun: now,
-            heard: now,
+            last_input: now,
         }
     }
 
     /// Input came.
     pub(super) fn heard(&mut self, now: Instant) {
-        self.heard = now;
+        self.last_input = now;
     }
 
     /// So many octets were thrown away unread.
-    pub(super) fn discard(&mut self, octets: usize) {
-        self.size += octets as u64;
-        self.discarded += octets as u64;
+    pub(super) fn discard(&mut self, count: usize) {
+        self.size += count as u64;
+        self.discarded += count as u64;
     }
 
     /// The reply that ends the session, if more was thrown away than a refusal is worth.
-    pub(super) fn endless(&self, config: &Config) -> Option<Reply> {
+    pub(super) fn discard_limit_reply(&self, config: &Config) -> Option<Reply> {
         let excess = self.chunk_bytes.saturating_sub(config.message_bytes_max);
         let refused = self.refused.as_ref();
         refused
@@ -73,12 +73,12 @@ impl Content {
     }
 
     pub(super) fn deadline(&self, config: &Config) -> Instant {
-        (self.heard + config.timeout).min(self.rate_deadline(config))
+        (self.last_input + config.timeout).min(self.rate_deadline(config))
     }
 
     /// The reply that ends the session, if it is time for one.
-    pub(super) fn overdue(&self, now: Instant, config: &Config) -> Option<Reply> {
-        if now >= self.heard + config.timeout {
+    pub(super) fn timeout_reply(&self, now: Instant, config: &Config) -> Option<Reply> {
+        if now >= self.last_input + config.timeout {
             Some(Reply::timeout())
         } else if now >= self.rate_deadline(config) {
             Some(Reply::too_slow())
@@ -113,7 +113,7 @@ impl Content {
 impl Session {
     /// Takes what there is of content.
     pub(super) fn step_content(&mut self) -> bool {
-        if matches!(&self.state, State::Content(content) if content.chunks.is_some()) {
+        if matches!(&self.state, ServerState::Content(content) if content.chunks.is_some()) {
             self.step_chunk();
             return true;
         }
@@ -126,7 +126,7 @@ impl Session {
             return true;
         };
         self.input = match &mut self.submitter {
-            Some(ends) if ended => ends.give_back(&sent, &input),
+            Some(ends) if ended => ends.recover_unused_input(&sent, &input),
             _ => input,
         };
         self.content_so_far(ended);
@@ -135,7 +135,7 @@ impl Session {
 
     /// Checks content and gives it on. Whether the final dot was in it; `None`: the session has ended.
     pub(super) fn decode(&mut self, input: &mut Bytes) -> Option<bool> {
-        let State::Content(content) = &mut self.state else {
+        let ServerState::Content(content) = &mut self.state else {
             return None;
         };
         let Content {
@@ -170,25 +170,25 @@ impl Session {
         content.refused = content.check(&self.config, self.submitter.is_some());
         if content.refused.is_some() && !was_refused {
             self.pending.truncate(before);
-            self.forget();
+            self.abort_transaction();
         }
         Some(ended)
     }
 
     fn content_so_far(&mut self, ended: bool) {
-        let State::Content(content) = &mut self.state else {
+        let ServerState::Content(content) = &mut self.state else {
             return;
         };
         let refused = content.refused.clone();
         match (refused, ended) {
             (Some(reply), true) => {
-                self.state = State::Command;
+                self.state = ServerState::Command;
                 self.waiting_since = self.now;
                 self.refuse(reply);
             }
             (None, true) => self.ask_commit(),
             (_, false) => {
-                if let Some(reply) = content.endless(&self.config) {
+                if let Some(reply) = content.discard_limit_reply(&self.config) {
                     self.refuse_and_close(reply);
                 }
             }
@@ -196,7 +196,9 @@ impl Session {
     }
 
     pub(super) fn ask_commit(&mut self) {
-        let State::Content(content) = std::mem::replace(&mut self.state, State::Committing) else {
+        let ServerState::Content(content) =
+            std::mem::replace(&mut self.state, ServerState::Committing)
+        else {
             return;
         };
         let Some(envelope) = self.envelope.clone() else {
@@ -218,9 +220,9 @@ impl Session {
             Answer::Committed(reply) => {
                 self.counts.errors = 0;
                 self.counts.idle_commands = 0;
-                self.say(&reply);
+                self.queue_reply(&reply);
             }
-            Answer::Refuse(reply) => self.answer_refusal(reply),
+            Answer::Refuse(reply) => self.send_rejection(reply),
             // A 250 is said only for a commit.
             _ => self.refuse(Reply::try_again()),
         }

@@ -10,7 +10,7 @@ const COMMAND_BYTES_SHOWN: usize = 200;
 
 /// One refusal.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refused {
+pub struct Rejection {
     /// What the client was told.
     pub reply: Reply,
     /// The command, where it carries no secret; of a login `AUTH` and its mechanism. Empty: it is another one, or it was not about a
@@ -20,20 +20,20 @@ pub struct Refused {
 
 impl Session {
     /// What was refused since this was last asked. To be asked after each `drain`.
-    pub fn refused(&mut self) -> Vec<Refused> {
+    pub fn refused(&mut self) -> Vec<Rejection> {
         std::mem::take(&mut self.refused)
     }
 
     /// The session refuses by its own rules.
-    pub(super) fn note(&mut self, reply: &Reply) {
-        self.refused.push(Refused {
+    pub(super) fn record_rejection(&mut self, reply: &Reply) {
+        self.refused.push(Rejection {
             reply: reply.clone(),
             command: String::new(),
         });
     }
 
     /// The refusals from `first` on were of this command.
-    pub(super) fn note_command(&mut self, first: usize, command: impl Fn() -> String) {
+    pub(super) fn attach_rejected_command(&mut self, first: usize, command: impl Fn() -> String) {
         for refused in self.refused.iter_mut().skip(first) {
             refused.command = command();
         }
@@ -41,10 +41,11 @@ impl Session {
 }
 
 /// Mechanisms that we do not know and old clients ask for.
-const FOREIGN_MECHANISMS: [&str; 5] = ["CRAM-MD5", "DIGEST-MD5", "NTLM", "GSSAPI", "SCRAM-SHA-1"];
+const UNSUPPORTED_MECHANISMS: [&str; 5] =
+    ["CRAM-MD5", "DIGEST-MD5", "NTLM", "GSSAPI", "SCRAM-SHA-1"];
 
 /// A command that names a host or an address. Any other line may be a part of a login that a client tries without being asked.
-pub(super) fn shown(line: &[u8]) -> String {
+pub(super) fn loggable_command(line: &[u8]) -> String {
     let verbs: [&[u8]; 4] = [b"MAIL", b"RCPT", b"EHLO", b"HELO"];
     let (verb, rest) = line.split_at(line.len().min(4));
     if verb.eq_ignore_ascii_case(b"AUTH") {
@@ -65,11 +66,11 @@ pub(super) fn shown(line: &[u8]) -> String {
 
 /// What stands in the place of a mechanism may be a password.
 fn mechanism(rest: &[u8]) -> &'static str {
-    let mut words = rest.split(|octet| *octet == b' ');
+    let mut words = rest.split(|byte| *byte == b' ');
     let word = words.find(|word| !word.is_empty()).unwrap_or_default();
     let mut names = Mechanism::ALL.iter().map(|known| known.name());
     let known = names.find(|name| name.as_bytes().eq_ignore_ascii_case(word));
-    let mut foreign = FOREIGN_MECHANISMS.into_iter();
+    let mut foreign = UNSUPPORTED_MECHANISMS.into_iter();
     known
         .or_else(|| foreign.find(|name| name.as_bytes().eq_ignore_ascii_case(word)))
         .unwrap_or_default()

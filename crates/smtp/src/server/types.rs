@@ -42,7 +42,7 @@ pub struct Config {
     /// How clients may log in.
     pub auth: AuthOffer,
     /// Keywords of other extensions that are not offered.
-    pub withheld: Vec<&'static str>,
+    pub disabled_extensions: Vec<&'static str>,
     /// Shown in the replies to EHLO and HELO, so that our own delivery nodes do not send to us.
     pub mark: Option<mail::RelayMark>,
 }
@@ -65,7 +65,7 @@ pub struct AuthOffer {
     /// How clients may log in, in the order of the reply to EHLO; empty: they cannot.
     pub mechanisms: Vec<Mechanism>,
     /// Also without TLS, so that whoever listens on the way learns the password.
-    pub in_clear: bool,
+    pub allow_plaintext: bool,
     /// Mail is taken only after a login.
     pub required: bool,
 }
@@ -87,7 +87,7 @@ impl Config {
             refuse_early_talkers: true,
             starttls: StartTls::Off,
             auth: AuthOffer::default(),
-            withheld: Vec::new(),
+            disabled_extensions: Vec::new(),
             mark: None,
         }
     }

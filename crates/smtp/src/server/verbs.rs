@@ -8,16 +8,16 @@ use mail::{Envelope, Mailbox, RecipientDsn, Reply};
 use crate::command::{Command, CommandError, UNKNOWN_CLIENT};
 use crate::extension;
 use crate::limits;
-use crate::line_ends::LineEnds;
+use crate::line_ends::LineEndingNormalizer;
 use crate::server::chunks;
 use crate::server::content::Content;
-use crate::server::refused::shown;
+use crate::server::refused::loggable_command;
 use crate::server::{
-    Answer, Asked, Hello, MailCommand, Output, Question, Session, StartTls, State,
+    Answer, Hello, MailCommand, Output, PendingCommand, Question, ServerState, Session, StartTls,
 };
 
 /// What a server that requires TLS answers in clear (RFC 3207 section 4); what does not parse is told so.
-fn before_tls(command: &Result<Command, CommandError>) -> bool {
+fn allowed_before_tls(command: &Result<Command, CommandError>) -> bool {
     matches!(
         command,
         Err(_) | Ok(Command::Ehlo(_) | Command::Noop | Command::StartTls | Command::Quit)
@@ -27,11 +27,11 @@ fn before_tls(command: &Result<Command, CommandError>) -> bool {
 impl Session {
     pub(super) fn command(&mut self, line: &[u8]) {
         let refused = self.refused.len();
-        self.obey(line);
-        self.note_command(refused, || shown(line));
+        self.dispatch_command(line);
+        self.attach_rejected_command(refused, || loggable_command(line));
     }
 
-    fn obey(&mut self, line: &[u8]) {
+    fn dispatch_command(&mut self, line: &[u8]) {
         if chunks::is_bdat(line) {
             return self.bdat(line);
         }
@@ -48,13 +48,14 @@ impl Session {
             Some(_) => Command::parse_submitted(line, &self.config.host, smtputf8),
             None => Command::parse(line, &self.config.host, smtputf8),
         };
-        if let State::Rejected = self.state {
+        if let ServerState::Rejected = self.state {
             return match command {
-                Ok(Command::Quit) => self.say_and_close(Reply::bye()),
+                Ok(Command::Quit) => self.reply_and_close(Reply::bye()),
                 _ => self.refuse(Reply::bad_sequence()),
             };
         }
-        if self.config.starttls == StartTls::Required && !self.tls && !before_tls(&command) {
+        if self.config.starttls == StartTls::Required && !self.tls && !allowed_before_tls(&command)
+        {
             return self.refuse(Reply::starttls_required());
         }
         match command {
@@ -71,25 +72,25 @@ impl Session {
             Ok(Command::Ehlo(name)) => self.hello(name, true),
             Ok(Command::Helo(name)) => self.hello(name, false),
             Ok(Command::Rset) => {
-                self.forget();
-                self.idle(Reply::ok());
+                self.abort_transaction();
+                self.reply_to_idle_command(Reply::ok());
             }
-            Ok(Command::Noop) => self.idle(Reply::ok()),
-            Ok(Command::Vrfy) => self.idle(Reply::cannot_verify()),
-            Ok(Command::Help) => self.idle(Reply::help()),
-            Ok(Command::Quit) => self.say_and_close(Reply::bye()),
+            Ok(Command::Noop) => self.reply_to_idle_command(Reply::ok()),
+            Ok(Command::Vrfy) => self.reply_to_idle_command(Reply::cannot_verify()),
+            Ok(Command::Help) => self.reply_to_idle_command(Reply::help()),
+            Ok(Command::Quit) => self.reply_and_close(Reply::bye()),
             Ok(Command::StartTls) => self.start_tls(),
             Ok(Command::Auth(mechanism, initial)) => self.auth(&mechanism, initial.as_ref()),
             Ok(Command::Expn | Command::Lhlo(_)) => self.refuse(Reply::not_implemented()),
             // Somebody's browser was made to talk to us: what follows is not meant for us.
-            Err(error @ CommandError::Foreign) => self.refuse_and_close(error.reply()),
+            Err(error @ CommandError::OtherProtocol) => self.refuse_and_close(error.reply()),
             Err(error) => self.refuse(error.reply()),
         }
     }
 
     /// RFC 5321 4.1.4: EHLO in the middle of a session resets as RSET does.
     fn hello(&mut self, name: String, extended: bool) {
-        self.forget();
+        self.abort_transaction();
         let greeted = match &self.config.mark {
             Some(mark) => format!("{name} {}", mark.as_str()),
             None => name.clone(),
@@ -98,9 +99,9 @@ impl Session {
             true => {
                 let starttls = self.config.starttls != StartTls::Off && !self.tls;
                 let size = self.config.message_bytes_max;
-                let withheld = &self.config.withheld;
+                let withheld = &self.config.disabled_extensions;
                 let mechanisms = self.mechanisms();
-                extension::offer(
+                extension::build_ehlo_reply(
                     &self.config.host,
                     &greeted,
                     size,
@@ -113,7 +114,7 @@ impl Session {
             false => Reply::new(250, None, format!("{} greets {greeted}", self.config.host)),
         };
         self.hello = Some(Hello { name, extended });
-        self.idle(reply);
+        self.reply_to_idle_command(reply);
     }
 
     fn start_tls(&mut self) {
@@ -123,12 +124,12 @@ impl Session {
         if self.config.starttls == StartTls::Off {
             return self.refuse(Reply::not_implemented());
         }
-        self.forget();
-        self.say(&Reply::ready_for_tls());
+        self.abort_transaction();
+        self.queue_reply(&Reply::ready_for_tls());
         self.flush();
         // RFC 3207 section 4: it is the last command of a group. What follows in clear is not the client's, or not SMTP.
         self.input.clear();
-        self.state = State::Securing;
+        self.state = ServerState::Securing;
         self.pending.push_back(Output::StartTls);
     }
 
@@ -141,12 +142,12 @@ impl Session {
         self.hello = None;
         self.authenticated = false;
         // Half a line may have come in clear.
-        self.submitter = self.lenient.then(LineEnds::default);
+        self.submitter = self.lenient.then(LineEndingNormalizer::default);
     }
 
     /// A command that carries no mail: fine, but not for ever.
-    pub(super) fn idle(&mut self, reply: Reply) {
-        self.say(&reply);
+    pub(super) fn reply_to_idle_command(&mut self, reply: Reply) {
+        self.queue_reply(&reply);
         self.counts.idle_commands += 1;
         if self.counts.idle_commands > limits::IDLE_COMMANDS_MAX {
             self.count_error();
@@ -158,13 +159,18 @@ impl Session {
         if needs_hello || self.envelope.is_some() {
             return self.refuse(Reply::bad_sequence());
         }
-        if let Some(reply) = self.wants_login() {
+        if let Some(reply) = self.login_required_reply() {
             return self.refuse(reply);
         }
         if !command.dsn.is_empty() && self.withholds_dsn() {
             return self.refuse(Reply::unknown_parameter());
         }
-        if command.priority.is_some() && self.config.withheld.contains(&extension::MT_PRIORITY) {
+        if command.priority.is_some()
+            && self
+                .config
+                .disabled_extensions
+                .contains(&extension::MT_PRIORITY)
+        {
             return self.refuse(Reply::unknown_parameter());
         }
         // RFC 1870 6.1: refused before the client sends it all.
@@ -183,11 +189,14 @@ impl Session {
             name: UNKNOWN_CLIENT.into(),
             extended: false,
         });
-        self.ask(Asked::Mail(command.clone()), Question::Mail(command));
+        self.ask(
+            PendingCommand::Mail(command.clone()),
+            Question::Mail(command),
+        );
     }
 
     fn withholds_dsn(&self) -> bool {
-        self.config.withheld.contains(&"DSN")
+        self.config.disabled_extensions.contains(&"DSN")
     }
 
     fn rcpt(&mut self, mailbox: Mailbox, dsn: RecipientDsn) {
@@ -206,7 +215,7 @@ impl Session {
             return self.refuse(Reply::too_many_recipients());
         }
         let question = Question::Rcpt(mailbox.clone(), dsn.clone());
-        self.ask(Asked::Rcpt(mailbox, dsn), question);
+        self.ask(PendingCommand::Rcpt(mailbox, dsn), question);
     }
 
     /// RCPT names the accepted recipient at position `first` again, who still gets one copy.
@@ -220,9 +229,9 @@ impl Session {
         }
         self.counts.repeated_recipients += 1;
         if self.counts.repeated_recipients > mail::limits::RECIPIENTS_MAX {
-            self.idle(Reply::recipient_ok());
+            self.reply_to_idle_command(Reply::recipient_ok());
         } else {
-            self.say(&Reply::recipient_ok());
+            self.queue_reply(&Reply::recipient_ok());
         }
     }
 
@@ -233,24 +242,24 @@ impl Session {
         };
         if envelope.recipients.is_empty() {
             // Each recipient had its refusal already.
-            return self.answer_refusal(Reply::no_recipients());
+            return self.send_rejection(Reply::no_recipients());
         }
         let question = Question::Data(Arc::new(envelope.clone()));
-        self.ask(Asked::Data, question);
+        self.ask(PendingCommand::Data, question);
     }
 
-    pub(super) fn ask(&mut self, asked: Asked, question: Question) {
-        self.state = State::Asking(asked);
+    pub(super) fn ask(&mut self, command: PendingCommand, question: Question) {
+        self.state = ServerState::AwaitingDecision(command);
         self.pending.push_back(Output::Ask(question));
     }
 
     /// The answer to a question on a command; the state is Command again.
-    pub(super) fn decided(&mut self, asked: Asked, answer: Answer) {
+    pub(super) fn handle_decision(&mut self, asked: PendingCommand, answer: Answer) {
         match (asked, answer) {
-            (Asked::Login(login), answer) => self.login_answered(login, answer),
-            (Asked::FirstChunk(chunk), answer) => self.first_chunk_answered(chunk, answer),
-            (_, Answer::Refuse(reply)) => self.answer_refusal(reply),
-            (Asked::Mail(command), Answer::Accept) => {
+            (PendingCommand::Login(login), answer) => self.login_answered(login, answer),
+            (PendingCommand::FirstChunk(chunk), answer) => self.first_chunk_answered(chunk, answer),
+            (_, Answer::Refuse(reply)) => self.send_rejection(reply),
+            (PendingCommand::Mail(command), Answer::Accept) => {
                 self.envelope = Some(Envelope {
                     return_path: command.return_path,
                     recipients: Vec::new(),
@@ -259,9 +268,9 @@ impl Session {
                     dsn: command.dsn,
                     recipient_dsn: BTreeMap::new(),
                 });
-                self.say(&Reply::sender_ok());
+                self.queue_reply(&Reply::sender_ok());
             }
-            (Asked::Rcpt(mailbox, dsn), Answer::Accept) => {
+            (PendingCommand::Rcpt(mailbox, dsn), Answer::Accept) => {
                 if let Some(envelope) = &mut self.envelope {
                     if !dsn.is_empty() {
                         envelope
@@ -270,12 +279,12 @@ impl Session {
                     }
                     envelope.recipients.push(mailbox);
                 }
-                self.say(&Reply::recipient_ok());
+                self.queue_reply(&Reply::recipient_ok());
             }
-            (Asked::Data, Answer::Accept) => {
-                self.say(&Reply::start_mail_input());
+            (PendingCommand::Data, Answer::Accept) => {
+                self.queue_reply(&Reply::start_mail_input());
                 self.flush();
-                self.state = State::Content(Box::new(Content::new(self.now, &self.config)));
+                self.state = ServerState::Content(Box::new(Content::new(self.now, &self.config)));
             }
             // An answer that fits no such question: the client loses nothing by coming again.
             (_, _) => self.refuse(Reply::try_again()),

@@ -61,7 +61,7 @@ proptest! {
 
     /// The next hop gets one message with only CRLF, whatever it takes for a line end.
     #[test]
-    fn a_strangers_chunks_are_repaired_and_smuggle_nothing(
+    fn untrusted_chunks_are_normalized_without_smuggling(
         content in text(&["\r\n", "\r\n", ".", ".", "x", "\r", "\n"]),
         sizes in vec(0..9_usize, 0..5),
         piece in 1..200_usize,
@@ -76,7 +76,7 @@ proptest! {
 
     /// Repairs change the length of content, also of that which DATA brought in the same packet, and never what a size counts.
     #[test]
-    fn a_submitters_chunks_are_repaired_as_its_data_is(
+    fn submitter_chunks_are_normalized_like_data(
         content in text(&["\r\n", "\n", "\r", "x", "x.", "QUIT"]),
         sizes in vec(0..9_usize, 0..5),
         piece in 1..400_usize,
@@ -91,11 +91,11 @@ proptest! {
 
 #[test]
 fn a_line_is_measured_across_chunks() {
-    for (octets, taken) in [
+    for (length, taken) in [
         (TEXT_LINE_BYTES_MAX, true),
         (TEXT_LINE_BYTES_MAX + 1, false),
     ] {
-        let wire = [HELLO, &by_bdat(&vec![b'x'; octets], &[40_000])].concat();
+        let wire = [HELLO, &by_bdat(&vec![b'x'; length], &[40_000])].concat();
         let (replies, commits) = play(&wire, 4096);
         assert_eq!(commits.len(), usize::from(taken));
         assert_eq!(replies.ends_with("text line too long\r\n"), !taken);
@@ -103,7 +103,7 @@ fn a_line_is_measured_across_chunks() {
 }
 
 #[test]
-fn a_refused_chunk_is_not_read_for_ever() {
+fn discarding_a_rejected_chunk_is_bounded() {
     let mut wire = [HELLO, b"BDAT 18446744073709551615\r\n"].concat();
     wire.resize(wire.len() + DISCARDED_BYTES_MAX as usize + 1, b'x');
     let (replies, _) = play(&wire, 1 << 20);
@@ -114,13 +114,13 @@ fn a_refused_chunk_is_not_read_for_ever() {
 }
 
 #[test]
-fn empty_chunks_are_not_taken_for_ever() {
+fn empty_chunks_are_limited() {
     let (replies, commits) = play(&[HELLO, &by_bdat(b"", &[0; 200])].concat(), 4096);
     assert!(commits.is_empty() && replies.ends_with("too many errors\r\n"));
 }
 
 #[test]
-fn what_is_no_size_ends_the_session() {
+fn invalid_bdat_arguments_close_the_session() {
     let lines: [&[u8]; 7] = [
         b"BDAT",
         b"BDAT LAST",

@@ -6,12 +6,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use mail::{Envelope, Host, Mailbox, ReversePath};
 use sasl::Mechanism;
-use sasl::client::{Credentials, Selection};
+use sasl::client::{Credentials, MechanismSelection};
 use smtp::client::{
     Answer, Config, Outcome, Output, Question, RecipientOutcome, Session, Tls, Transaction,
 };
 
-use crate::common::{World, play_all, unescaped, written};
+use crate::common::{ScriptedSession, play_all, unescaped, written};
 
 struct Client {
     session: Session,
@@ -19,7 +19,7 @@ struct Client {
     chunking: bool,
     tls: Tls,
     login: Option<Credentials>,
-    mechanisms: Selection,
+    mechanisms: MechanismSelection,
     started: bool,
     deadline: Option<Instant>,
     closed: bool,
@@ -44,7 +44,7 @@ fn transaction(text: &str) -> Transaction {
             "utf8" => envelope.smtputf8 = true,
             "dsn" => {
                 envelope.dsn.envid = "order+2B7".into();
-                envelope.dsn.returned = Some(mail::Returned::Header);
+                envelope.dsn.returned = Some(mail::ReturnContent::Header);
                 let wishes = mail::RecipientDsn {
                     notify: mail::Notify::parse("SUCCESS,FAILURE"),
                     original: "rfc822;b@old.example".into(),
@@ -69,7 +69,7 @@ fn show(outcome: &RecipientOutcome) -> String {
     )
 }
 
-impl World for Client {
+impl ScriptedSession for Client {
     fn input(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()> {
         match keyword.trim_end() {
             "lmtp" => self.lmtp = true,
@@ -81,7 +81,9 @@ impl World for Client {
                     _ => panic!("{rest}"),
                 }
             }
-            "mechanism:" => self.mechanisms = Selection::Only(Mechanism::parse(rest).unwrap()),
+            "mechanism:" => {
+                self.mechanisms = MechanismSelection::Only(Mechanism::parse(rest).unwrap())
+            }
             "login:" => {
                 let (kind, secret) = rest.split_once(' ').unwrap();
                 let username = "ann".into();
@@ -111,7 +113,7 @@ impl World for Client {
                     _ => Session::over_tls(Arc::new(config), now),
                 };
             }
-            "lost:" => self.session.lost(rest, now),
+            "lost:" => self.session.connection_lost(rest, now),
             "answer:" => {
                 let (verb, rest) = rest.split_once(' ').unwrap_or((rest, ""));
                 let bytes = Bytes::from(unescaped(rest));
@@ -149,7 +151,7 @@ impl World for Client {
                 Output::Write(bytes) => written('C', &bytes, events),
                 Output::Ask(Question::Next) => events.push("ask: next".into()),
                 Output::Ask(Question::Body) => events.push("ask: body".into()),
-                Output::Ask(Question::PastDot) => events.push("ask: past dot".into()),
+                Output::Ask(Question::ConfirmFinalDot) => events.push("ask: past dot".into()),
                 Output::Done(Outcome { recipients }) => {
                     events.extend(
                         recipients
@@ -178,7 +180,7 @@ impl World for Client {
 }
 
 #[test]
-fn a_stall_within_chunks_says_nothing_about_pipelining() {
+fn bdat_timeout_is_not_a_pipelining_failure() {
     let now = Instant::now();
     let mut config = Config::new(Host::parse("relay.example.org").unwrap());
     config.chunking = true;
@@ -213,11 +215,11 @@ fn a_stall_within_chunks_says_nothing_about_pipelining() {
         show(&outcome.recipients[0]),
         "Deferred Body no reply 4.4.2 timed out while content was sent"
     );
-    assert!(!session.lost_count());
+    assert!(!session.pipelining_failed());
 }
 
 #[test]
-fn dialogues_with_the_client_go_as_written() {
+fn client_scripts_match_expected_output() {
     play_all("client", |now| {
         let config = Arc::new(Config::new(Host::parse("relay.example.org").unwrap()));
         let session = Session::new(config, now);
@@ -227,7 +229,7 @@ fn dialogues_with_the_client_go_as_written() {
             chunking: false,
             tls: Tls::Off,
             login: None,
-            mechanisms: Selection::Any,
+            mechanisms: MechanismSelection::Any,
             started: false,
             deadline: None,
             closed: false,

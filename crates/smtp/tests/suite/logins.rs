@@ -8,7 +8,7 @@ use mail::{Host, Reply};
 use proptest::prelude::*;
 use sasl::client::Credentials;
 use sasl::server::Login;
-use sasl::{Mechanism, SALT_OCTETS, Verifier, line};
+use sasl::{Mechanism, SALT_BYTES, Verifier, line};
 use smtp::{client, server};
 
 const SECRET: &str = "hunter2";
@@ -65,7 +65,7 @@ fn decide(login: Login, verifier: &Verifier) -> server::Answer {
 /// What the client is after its login: ready for a message, or told why not.
 fn log_in(mechanism: Mechanism, secret: &str) -> (Option<client::Failure>, bool) {
     let now = Instant::now();
-    let verifier = Verifier::of_password(SECRET, [1; SALT_OCTETS]);
+    let verifier = Verifier::from_password(SECRET, [1; SALT_BYTES]);
     let mut server = server_session(&[mechanism], now);
     let mut client = client_session(credentials(mechanism, secret), now);
     for _ in 0..20 {
@@ -98,16 +98,16 @@ fn log_in(mechanism: Mechanism, secret: &str) -> (Option<client::Failure>, bool)
 }
 
 #[test]
-fn both_sides_understand_each_other_by_each_mechanism() {
+fn client_and_server_interoperate_for_each_mechanism() {
     // A token as long as they come is sent in a line of its own.
     for mechanism in Mechanism::ALL {
         assert_eq!(log_in(mechanism, SECRET), (None, true), "{mechanism}");
         for wrong in ["hunter3".to_owned(), "x".repeat(4000)] {
             let (failure, logged_in) = log_in(mechanism, &wrong);
             let failure = failure.expect("the password is wrong");
-            let what = (failure.stage, failure.about, failure.verdict);
+            let what = (failure.stage, failure.scope, failure.verdict);
             let waits = client::Verdict::Deferred;
-            let expected = (client::Stage::Auth, client::About::Setup, waits);
+            let expected = (client::Stage::Auth, client::FailureScope::Setup, waits);
             assert_eq!(what, expected, "{mechanism}: {failure:?}");
             assert_eq!(failure.reply, Some(Reply::auth_failed()), "{mechanism}");
             assert!(!logged_in, "{mechanism}");
@@ -144,7 +144,7 @@ fn login_line() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn answers() -> impl Strategy<Value = Vec<server::Answer>> {
-    let verifier = Verifier::of_password(SECRET, [1; SALT_OCTETS]);
+    let verifier = Verifier::from_password(SECRET, [1; SALT_BYTES]);
     let answer = prop_oneof![
         Just(server::Answer::Accept),
         Just(server::Answer::Refuse(Reply::auth_failed())),
@@ -159,7 +159,7 @@ fn answers() -> impl Strategy<Value = Vec<server::Answer>> {
 
 proptest! {
     #[test]
-    fn no_octets_stop_a_login_and_no_secret_is_shown(lines in prop::collection::vec(login_line(), 0..20), answers in answers(), piece in 1..200usize) {
+    fn server_auth_survives_any_input_and_leaks_no_secret(lines in prop::collection::vec(login_line(), 0..20), answers in answers(), piece in 1..200usize) {
         let now = Instant::now();
         let mut session = server_session(&Mechanism::ALL, now);
         let mut answers = answers.iter().cycle();
@@ -192,7 +192,7 @@ proptest! {
     }
 
     #[test]
-    fn no_replies_stop_our_login(replies in prop::collection::vec(prop_oneof![
+    fn client_auth_terminates_for_any_replies(replies in prop::collection::vec(prop_oneof![
         4 => "334 [a-zA-Z0-9+/]{0,12}={0,2}\r\n",
         2 => Just("334 cj1jMWllbnRzM3J2ZXIscz1BUUVCQVFFQkFRRUJBUUVCQVFFQkFRPT0saT00MDk2\r\n".to_owned()),
         1 => "(235|334|454|535)[ -][ -~]{0,20}\r\n",

@@ -30,7 +30,7 @@ fn greeted_server(now: Instant) -> server::Session {
 
 /// What a server did, without how it was cut into pieces.
 #[derive(Debug, Default, PartialEq)]
-struct Seen {
+struct ServerTranscript {
     replies: Vec<u8>,
     questions: Vec<String>,
     committed: Vec<Vec<u8>>,
@@ -39,20 +39,22 @@ struct Seen {
 }
 
 /// Yes to everything, but every fifth recipient is unknown and every fourth commit finds the queue full.
-fn drain(session: &mut server::Session, seen: &mut Seen, now: Instant) {
+fn drain(session: &mut server::Session, transcript: &mut ServerTranscript, now: Instant) {
     for _ in 0..100_000 {
         match session.drain() {
-            server::Output::Write(bytes) => seen.replies.extend_from_slice(&bytes),
-            server::Output::Body(bytes) => seen.body.extend_from_slice(&bytes),
-            server::Output::Forget => seen.body.clear(),
+            server::Output::Write(bytes) => transcript.replies.extend_from_slice(&bytes),
+            server::Output::Body(bytes) => transcript.body.extend_from_slice(&bytes),
+            server::Output::Forget => transcript.body.clear(),
             server::Output::Ask(question) => {
-                let count = seen.questions.len();
-                seen.questions.push(format!("{question:?}"));
+                let count = transcript.questions.len();
+                transcript.questions.push(format!("{question:?}"));
                 let answer = match question {
                     server::Question::Commit(commit) => {
-                        assert_eq!(commit.size, seen.body.len() as u64);
+                        assert_eq!(commit.size, transcript.body.len() as u64);
                         assert!(commit.header.size as u64 <= commit.size);
-                        seen.committed.push(std::mem::take(&mut seen.body));
+                        transcript
+                            .committed
+                            .push(std::mem::take(&mut transcript.body));
                         match count % 4 {
                             0 => server::Answer::Refuse(Reply::queue_full()),
                             _ => server::Answer::Committed(Reply::committed()),
@@ -70,28 +72,28 @@ fn drain(session: &mut server::Session, seen: &mut Seen, now: Instant) {
                 return;
             }
             server::Output::StartTls => panic!("not offered"),
-            server::Output::Close => return seen.closed = true,
+            server::Output::Close => return transcript.closed = true,
         }
     }
     panic!("the session never waits");
 }
 
-fn serve(input: &[u8], pieces: &[usize]) -> Seen {
+fn serve(input: &[u8], pieces: &[usize]) -> ServerTranscript {
     let now = Instant::now();
     let mut session = greeted_server(now);
-    let mut seen = Seen::default();
-    drain(&mut session, &mut seen, now);
+    let mut transcript = ServerTranscript::default();
+    drain(&mut session, &mut transcript, now);
     let mut rest = input;
     for piece in pieces.iter().cycle() {
-        if rest.is_empty() || seen.closed {
+        if rest.is_empty() || transcript.closed {
             break;
         }
         let (head, tail) = rest.split_at((*piece).min(rest.len()));
         session.feed(Bytes::copy_from_slice(head), now);
-        drain(&mut session, &mut seen, now);
+        drain(&mut session, &mut transcript, now);
         rest = tail;
     }
-    seen
+    transcript
 }
 
 /// A message whose lines are near the limits: of a line, also with dots before it, and of a header block.
@@ -175,7 +177,7 @@ fn relay(
                         now,
                     );
                 }
-                client::Output::Ask(client::Question::PastDot) => {
+                client::Output::Ask(client::Question::ConfirmFinalDot) => {
                     client.answer(client::Answer::Proceed, now)
                 }
                 client::Output::Done(outcome) => {
@@ -217,12 +219,12 @@ fn relay(
 
 proptest! {
     #[test]
-    fn packets_change_nothing(input in dialogue(), pieces in proptest::collection::vec(1..60usize, 1..5)) {
+    fn packet_boundaries_do_not_affect_the_server(input in dialogue(), pieces in proptest::collection::vec(1..60usize, 1..5)) {
         let whole = serve(&input, &[input.len().max(1)]);
-        let octets = serve(&input, &[1]);
+        let bytewise = serve(&input, &[1]);
         let cut = serve(&input, &pieces);
         // How much of an unfinished message was given out is all that may differ.
-        for other in [octets, cut] {
+        for other in [bytewise, cut] {
             prop_assert_eq!(String::from_utf8_lossy(&whole.replies), String::from_utf8_lossy(&other.replies));
             prop_assert_eq!(&whole.questions, &other.questions);
             prop_assert_eq!(&whole.committed, &other.committed);
@@ -231,14 +233,14 @@ proptest! {
     }
 
     #[test]
-    fn any_octets_leave_the_server_alive_or_closed(input in proptest::collection::vec(any::<u8>(), 0..3000), piece in 1..500usize) {
+    fn server_survives_arbitrary_input(input in proptest::collection::vec(any::<u8>(), 0..3000), piece in 1..500usize) {
         serve(&input, &[piece]);
         let content = [b"EHLO c\r\nMAIL FROM:<>\r\nRCPT TO:<a@b.example>\r\nDATA\r\n".as_slice(), &input].concat();
         serve(&content, &[piece]);
     }
 
     #[test]
-    fn any_octets_leave_the_client_with_an_outcome(lines in proptest::collection::vec(prop_oneof![
+    fn client_reports_an_outcome_for_any_input(lines in proptest::collection::vec(prop_oneof![
         "[2-5][0-9]{2}[ -]?[ -~]{0,10}\r\n",
         "(220|250|354) ok\r\n",
         "(250 ok\r\n){3}354 go\r\n250 done\r\n",
@@ -266,7 +268,7 @@ proptest! {
                 client::Output::Ask(client::Question::Body) => {
                     session.answer(client::Answer::Body { bytes: Bytes::from_static(b"x\r\n"), last: true }, now);
                 }
-                client::Output::Ask(client::Question::PastDot) => session.answer(client::Answer::Proceed, now),
+                client::Output::Ask(client::Question::ConfirmFinalDot) => session.answer(client::Answer::Proceed, now),
                 client::Output::Done(outcome) => {
                     prop_assert_eq!(outcome.recipients.len(), 2);
                     outcomes += 1;
@@ -288,7 +290,7 @@ proptest! {
     }
 
     #[test]
-    fn content_arrives_octet_for_octet(lines in proptest::collection::vec("[.]{0,2}[a-zA-Z.: é\u{0}]{0,30}\r\n", 0..60), pieces in 1..200usize, wire in 1..200usize, chunking: bool) {
+    fn content_arrives_unchanged(lines in proptest::collection::vec("[.]{0,2}[a-zA-Z.: é\u{0}]{0,30}\r\n", 0..60), pieces in 1..200usize, wire in 1..200usize, chunking: bool) {
         let content = lines.concat().into_bytes();
         let (got, verdicts) = relay(&content, pieces, wire, chunking);
         prop_assert_eq!(verdicts, [client::Verdict::Delivered; 2]);
@@ -297,7 +299,7 @@ proptest! {
 }
 
 #[test]
-fn large_content_arrives_octet_for_octet() {
+fn large_content_arrives_unchanged() {
     let content = "A line of content, and a dot.\r\n..\r\n"
         .repeat(20_000)
         .into_bytes();
@@ -310,7 +312,7 @@ fn large_content_arrives_octet_for_octet() {
 }
 
 #[test]
-fn a_driver_that_does_not_heed_backpressure_loses_its_session() {
+fn ignoring_backpressure_closes_the_session() {
     let now = Instant::now();
     let mut session = greeted_server(now);
     session.feed(Bytes::from_static(b"EHLO c\r\nMAIL FROM:<>\r\n"), now);
@@ -336,13 +338,13 @@ fn client(now: Instant) -> client::Session {
 
 /// The driver writes content, and feeds what comes meanwhile: it drains only when that is done.
 #[test]
-fn a_next_hop_that_floods_loses_its_session_and_little_of_it_is_kept() {
+fn flooding_next_hop_is_closed_with_bounded_memory() {
     let now = Instant::now();
     let mut session = client(now);
     let piece = Bytes::from(vec![b'x'; 4096]);
     let taken = (0..1000).take_while(|_| {
         session.feed(piece.clone(), now);
-        !session.is_over()
+        !session.is_closed()
     });
     assert!(taken.count() * piece.len() <= smtp::limits::REPLY_INPUT_BYTES_MAX);
     assert!(matches!(session.drain(), client::Output::Broken(_)));
@@ -353,8 +355,8 @@ fn a_next_hop_that_floods_loses_its_session_and_little_of_it_is_kept() {
 fn replies_to_a_long_pipeline_may_all_come_before_the_driver_drains() {
     let now = Instant::now();
     let mut session = client(now);
-    let talk = |session: &mut client::Session, said: &str| {
-        session.feed(Bytes::copy_from_slice(said.as_bytes()), now);
+    let talk = |session: &mut client::Session, input: &str| {
+        session.feed(Bytes::copy_from_slice(input.as_bytes()), now);
         loop {
             match session.drain() {
                 client::Output::Write(_) => {}

@@ -6,10 +6,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use mail::{EnhancedCode, Host, Reply};
 use sasl::server::Login;
-use sasl::{Mechanism, SALT_OCTETS, Verifier};
+use sasl::{Mechanism, SALT_BYTES, Verifier};
 use smtp::server::{Answer, Config, Output, Question, Session, StartTls};
 
-use crate::common::{World, escape, play_all, written};
+use crate::common::{ScriptedSession, escape, play_all, written};
 
 struct Server {
     session: Session,
@@ -72,7 +72,7 @@ fn show(question: &Question) -> String {
     }
 }
 
-impl World for Server {
+impl ScriptedSession for Server {
     fn input(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()> {
         match keyword.trim_end() {
             "config:" => {
@@ -91,10 +91,10 @@ impl World for Server {
                         self.config.starttls = modes[number as usize];
                     }
                     "auth" => self.config.auth.mechanisms = Mechanism::ALL.into(),
-                    "auth_in_clear" => self.config.auth.in_clear = number == 1,
+                    "auth_in_clear" => self.config.auth.allow_plaintext = number == 1,
                     "auth_required" => self.config.auth.required = number == 1,
-                    "withhold_priority" => self.config.withheld.push("MT-PRIORITY"),
-                    "withhold_chunking" => self.config.withheld.push("CHUNKING"),
+                    "withhold_priority" => self.config.disabled_extensions.push("MT-PRIORITY"),
+                    "withhold_chunking" => self.config.disabled_extensions.push("CHUNKING"),
                     _ => panic!("{key}"),
                 }
                 assert!(!self.started, "configuration comes first");
@@ -115,7 +115,7 @@ impl World for Server {
                 let answer = match verb {
                     "accept" => Answer::Accept,
                     "verifiers" => Answer::Verifiers {
-                        verifiers: vec![Verifier::of_password(rest, [1; SALT_OCTETS])],
+                        verifiers: vec![Verifier::from_password(rest, [1; SALT_BYTES])],
                         nonce: "s3rver".into(),
                     },
                     "refuse" => Answer::Refuse(reply(rest)),
@@ -189,7 +189,7 @@ impl World for Server {
 }
 
 #[test]
-fn dialogues_with_the_server_go_as_written() {
+fn server_scripts_match_expected_output() {
     play_all("server", |now| {
         let config = Config::new(Host::parse("mx.example.org").unwrap());
         let session = Session::new(Arc::new(config.clone()), now);

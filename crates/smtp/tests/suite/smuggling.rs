@@ -56,7 +56,7 @@ fn dialogue(end: &str) -> Vec<u8> {
 }
 
 #[test]
-fn variants_with_a_bare_line_end_are_refused_and_nothing_behind_them_is_read() {
+fn bare_line_ending_terminators_close_the_session() {
     let ends = [
         "\n.\n",
         "\n.\r\n",
@@ -90,7 +90,7 @@ fn variants_with_a_bare_line_end_are_refused_and_nothing_behind_them_is_read() {
 }
 
 #[test]
-fn variants_with_other_octets_are_content() {
+fn terminators_with_extra_bytes_are_content() {
     for end in [
         "\r\n\0.\r\n",
         "\r\n.\0\r\n",
@@ -112,7 +112,7 @@ fn variants_with_other_octets_are_content() {
 }
 
 #[test]
-fn the_one_end_that_is_one_separates_two_messages() {
+fn valid_terminator_separates_two_messages() {
     let (_, commits) = play(&dialogue("\r\n.\r\n"), 4096);
     assert_eq!(commits, [b"hello\r\n".to_vec(), b"smuggled\r\n".to_vec()]);
 }
@@ -127,7 +127,7 @@ proptest! {
 
     /// What such a client gets wrong is put right, and still no server finds another message in it than this one.
     #[test]
-    fn a_submitter_smuggles_nothing_either(
+    fn trusted_client_cannot_smuggle(
         ends in proptest::collection::vec(prop_oneof![Just("\r"), Just("\n"), Just("."), Just("\r\n"), Just("x")], 0..9),
         piece in 1..9_usize,
     ) {

@@ -23,7 +23,7 @@ pub enum DateOrder {
 pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, String> {
     let found = match order {
         Some(order) => read(text, order),
-        None => match readings(text) {
+        None => match parse_both_orders(text) {
             (Some(one), Some(other)) if one != other => {
                 return Err(format!(
                     "the date {text:?} is ambiguous; give --date-order dmy or --date-order mdy"
@@ -42,7 +42,7 @@ pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, String>
 
 /// The order of a date that is valid in only one.
 pub(super) fn order_of(text: &str) -> Option<DateOrder> {
-    match readings(text) {
+    match parse_both_orders(text) {
         (Some(_), None) => Some(DateOrder::DayFirst),
         (None, Some(_)) => Some(DateOrder::MonthFirst),
         _ => None,
@@ -50,10 +50,10 @@ pub(super) fn order_of(text: &str) -> Option<DateOrder> {
 }
 
 pub(super) fn is_date(text: &str) -> bool {
-    readings(text) != (None, None)
+    parse_both_orders(text) != (None, None)
 }
 
-fn readings(text: &str) -> (Option<u64>, Option<u64>) {
+fn parse_both_orders(text: &str) -> (Option<u64>, Option<u64>) {
     (
         read(text, DateOrder::DayFirst),
         read(text, DateOrder::MonthFirst),
@@ -86,7 +86,7 @@ fn number(text: &str) -> Option<u64> {
     if !whole
         .bytes()
         .chain(fraction.bytes())
-        .all(|octet| octet.is_ascii_digit())
+        .all(|byte| byte.is_ascii_digit())
     {
         return None;
     }
@@ -104,9 +104,9 @@ fn number(text: &str) -> Option<u64> {
 fn calendar_day(text: &str, order: DateOrder) -> Option<Date> {
     let words = text.split(|c: char| c.is_whitespace() || "-/.,年月日".contains(c));
     let words: Vec<&str> = words
-        .filter(|word| !matches!(*word, "" | "at") && named(WEEKDAYS, word).is_none())
+        .filter(|word| !matches!(*word, "" | "at") && name_position(WEEKDAYS, word).is_none())
         .collect();
-    let is_month = |word: &str| named(MONTHS, word).is_some();
+    let is_month = |word: &str| name_position(MONTHS, word).is_some();
     let (year, month, day) = match words[..] {
         [all] if all.len() == 8 && all.is_ascii() => (&all[..4], &all[4..6], &all[6..]),
         [month, day, year] if is_month(month) => (year, month, day),
@@ -125,7 +125,7 @@ fn calendar_day(text: &str, order: DateOrder) -> Option<Date> {
         4 => year.parse().ok()?,
         _ => return None,
     };
-    let month = named(MONTHS, month).or_else(|| month.parse().ok())?;
+    let month = name_position(MONTHS, month).or_else(|| month.parse().ok())?;
     let day = ["st", "nd", "rd", "th"]
         .into_iter()
         .find_map(|end| day.strip_suffix(end))
@@ -134,7 +134,7 @@ fn calendar_day(text: &str, order: DateOrder) -> Option<Date> {
 }
 
 /// The position, from 1, of the name that a word abbreviates.
-fn named(names: &str, word: &str) -> Option<i8> {
+fn name_position(names: &str, word: &str) -> Option<i8> {
     if word.len() < 3 {
         return None;
     }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_guessed() {
+    fn ambiguous_or_invalid_dates_are_rejected() {
         for text in "01/02/2024|2024-02-30|1.71E+09|5.1.1|2024|2024-01-31 18:00 CST|2024-01-31 25:00|:|ü:ü|####".split('|') {
             assert!(parse(text, None).is_err(), "{text}");
         }

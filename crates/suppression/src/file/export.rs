@@ -31,8 +31,8 @@ pub fn export(entries: &[Entry]) -> std::io::Result<String> {
             escape_cell(&entry.note),
         ])?;
     }
-    let octets = writer.into_inner().map_err(|error| error.into_error())?;
-    let mut text = String::from_utf8(octets).map_err(std::io::Error::other)?;
+    let bytes = writer.into_inner().map_err(|error| error.into_error())?;
+    let mut text = String::from_utf8(bytes).map_err(std::io::Error::other)?;
     // Excel recognizes UTF-8 only by its byte order mark.
     if !text.is_ascii() {
         text.insert(0, '\u{feff}');

@@ -5,7 +5,7 @@ use csv::StringRecord;
 use events::Reason;
 use mail::EnhancedCode;
 
-use super::layout::{Column, Layout, cause_named, keyword};
+use super::layout::{Column, Layout, keyword, parse_cause};
 use crate::entry::Cause;
 
 /// A full mailbox has the same class as a disabled one, but it recovers.
@@ -35,7 +35,7 @@ pub(super) fn decide(layout: &Layout, row: &StringRecord, is_failure: bool) -> D
     let is_postmark = !cell(Column::BounceMarker).is_empty();
     // Postmark still sends to the address, or somebody has reactivated it.
     let is_active = is_postmark && keyword(cell(Column::Inactive)) == "false";
-    let skip = match cause_named(reason).or_else(|| cause_named(status)) {
+    let skip = match parse_cause(reason).or_else(|| parse_cause(status)) {
         Some(Cause::Bounce | Cause::Manual) => is_active,
         Some(_) => false,
         None => {

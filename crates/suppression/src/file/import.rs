@@ -9,7 +9,7 @@ use super::dates::{self, DateOrder};
 use super::export::unescape;
 use super::failure::{self, Decision};
 use super::json::{self, JsonError, SendGridList};
-use super::layout::{Column, Layout, cause_named, keyword};
+use super::layout::{Column, Layout, keyword, parse_cause};
 use super::text::{Rows, decode};
 use crate::entry::{Cause, Entry, clean_text, normalize_address, normalize_tenant};
 
@@ -43,11 +43,11 @@ pub struct Import {
 ///
 /// # Errors
 /// Why the file as a whole cannot be read, and what to do.
-pub fn import(octets: &[u8], options: Options<'_>) -> Result<Import, String> {
-    let (text, is_encoding_guessed) = decode(octets, options.encoding)?;
+pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, String> {
+    let (text, is_encoding_guessed) = decode(bytes, options.encoding)?;
     let mut collector = Collector::default();
     if is_encoding_guessed {
-        collector.found.warnings.push("the file is not UTF-8 and is read as windows-1252; if notes look wrong, give --encoding".to_owned());
+        collector.imported.warnings.push("the file is not UTF-8 and is read as windows-1252; if notes look wrong, give --encoding".to_owned());
     }
     if json::is_json(&text) {
         read_json(&text, options, is_encoding_guessed, &mut collector)
@@ -69,15 +69,15 @@ pub fn import(octets: &[u8], options: Options<'_>) -> Result<Import, String> {
     )?;
     drop(text);
 
-    let found = &mut collector.found;
+    let imported = &mut collector.imported;
     if layout.title_lines > 0 {
-        found.warnings.push(format!(
+        imported.warnings.push(format!(
             "the table starts at line {}; the lines above it are skipped",
             layout.title_lines + 1
         ));
     }
     if !layout.ignored.is_empty() {
-        found.warnings.push(format!(
+        imported.warnings.push(format!(
             "the columns {:?} are ignored; if one says when entries end, name it `expires`",
             layout.ignored
         ));
@@ -114,8 +114,8 @@ fn read_json(
         number += 1;
         if names != header {
             header = names;
-            reader = Layout::of_names(&header).map(|layout| {
-                let list = SendGridList::of(&header);
+            reader = Layout::from_field_names(&header).map(|layout| {
+                let list = SendGridList::from_field_names(&header);
                 let implied = list.and_then(implied_cause).filter(|_| options.cause.is_none());
                 if let Some((cause, name)) = implied {
                     warnings.insert(format!(
@@ -139,7 +139,7 @@ fn read_json(
         let place = format!("record {number}");
         match &reader {
             Some(reader) => collector.add(reader, &row, &place),
-            None => collector.found.invalid.push(format!(
+            None => collector.imported.invalid.push(format!(
                 "{place}: no field is named `email` or `EmailAddress` (found: {})",
                 clean_text(&header.iter().collect::<Vec<_>>().join(", "))
             )),
@@ -155,7 +155,7 @@ fn read_json(
         let text = "the provider has more records than this file; import the other pages too";
         warnings.insert(text.to_owned());
     }
-    collector.found.warnings.extend(warnings);
+    collector.imported.warnings.extend(warnings);
     Ok(())
 }
 
@@ -171,19 +171,19 @@ fn implied_cause(list: SendGridList) -> Option<(Cause, &'static str)> {
 
 #[derive(Default)]
 struct Collector {
-    found: Import,
-    skipped: Tally,
-    doubtful: Tally,
+    imported: Import,
+    skipped: WarningTally,
+    doubtful: WarningTally,
 }
 
 /// Rows that share one warning.
 #[derive(Default)]
-struct Tally {
+struct WarningTally {
     count: usize,
     first: String,
 }
 
-impl Tally {
+impl WarningTally {
     fn add(&mut self, place: &str, address: &str) {
         if self.count == 0 {
             self.first = format!("{place}, {}", clean_text(address));
@@ -192,7 +192,7 @@ impl Tally {
     }
 
     fn warning(&self, what: &str) -> Option<String> {
-        let Tally { count, first } = self;
+        let WarningTally { count, first } = self;
         (*count > 0).then(|| format!("{count} row(s) {what} (the first: {first})"))
     }
 }
@@ -211,27 +211,27 @@ impl Collector {
                 if decision == Decision::ImportWithWarning {
                     self.doubtful.add(place, &entry.address);
                 }
-                self.found.entries.push(entry);
+                self.imported.entries.push(entry);
             }
-            Err(cause) => self.found.invalid.push(format!("{place}: {cause}")),
+            Err(cause) => self.imported.invalid.push(format!("{place}: {cause}")),
         }
     }
 
     fn finish(self) -> Import {
-        let mut found = self.found;
-        found.warnings.extend(self.skipped.warning(
+        let mut imported = self.imported;
+        imported.warnings.extend(self.skipped.warning(
             "are skipped because the address may be valid: a temporary failure, a block, or a reactivated address",
         ));
-        found.warnings.extend(self.doubtful.warning(
+        imported.warnings.extend(self.doubtful.warning(
             "are imported although the refusal does not show that the address is invalid; check them with --dry-run",
         ));
-        found.entries.sort_by(|a, b| {
+        imported.entries.sort_by(|a, b| {
             (&a.tenant, &a.address, b.outlasts(a)).cmp(&(&b.tenant, &b.address, a.outlasts(b)))
         });
-        found
+        imported
             .entries
             .dedup_by(|a, b| a.tenant == b.tenant && a.address == b.address);
-        found
+        imported
     }
 }
 
@@ -267,7 +267,7 @@ impl RowReader<'_> {
             return Err("the address is not ASCII and the file is not UTF-8; give its encoding, such as --encoding windows-1252".to_owned());
         }
         let note = match (cell(Column::Note), cell(Column::Reason)) {
-            ("", reason) if cause_named(reason).is_none() => reason,
+            ("", reason) if parse_cause(reason).is_none() => reason,
             (note, _) => note,
         };
         // An unreadable time of the bounce does not make the row invalid.
@@ -305,7 +305,7 @@ impl RowReader<'_> {
         let cell = |column| self.layout.cell(row, column);
         let own = cell(Column::Cause);
         if !own.is_empty() {
-            return cause_named(own).ok_or_else(|| {
+            return parse_cause(own).ok_or_else(|| {
                 format!(
                     "{:?} is not a cause; write manual, bounce, complaint or unsubscribe",
                     clean_text(own)
@@ -313,7 +313,7 @@ impl RowReader<'_> {
             });
         }
         let (reason, status) = (cell(Column::Reason), cell(Column::Status));
-        Ok(match cause_named(reason).or_else(|| cause_named(status)) {
+        Ok(match parse_cause(reason).or_else(|| parse_cause(status)) {
             // Postmark has no reason of its own for unsubscribing.
             Some(Cause::Manual) if keyword(cell(Column::Origin)) == "recipient" => {
                 Cause::Unsubscribe

@@ -30,7 +30,7 @@ pub(super) enum SendGridList {
 }
 
 impl SendGridList {
-    pub(super) fn of(names: &StringRecord) -> Option<SendGridList> {
+    pub(super) fn from_field_names(names: &StringRecord) -> Option<SendGridList> {
         let mut names: Vec<&str> = names.iter().collect();
         names.sort_unstable();
         match names[..] {
@@ -47,7 +47,7 @@ impl SendGridList {
 
 /// Whether the text is meant as JSON. A title or an address may begin with a bracket too.
 pub(super) fn is_json(text: &str) -> bool {
-    let text = unfenced(text).trim_start();
+    let text = strip_code_fence(text).trim_start();
     if let Some(rest) = text.strip_prefix('[') {
         let rest = rest.trim_start();
         return rest.is_empty() || rest.starts_with(['{', '[', ']', '"', '\'']);
@@ -57,7 +57,7 @@ pub(super) fn is_json(text: &str) -> bool {
 }
 
 /// Without the code fence of text that was copied from a chat.
-fn unfenced(text: &str) -> &str {
+fn strip_code_fence(text: &str) -> &str {
     match text.strip_prefix("```") {
         Some(rest) => rest
             .trim_start_matches(char::is_alphabetic)
@@ -74,7 +74,7 @@ pub(super) fn read(
     each: &mut dyn FnMut(StringRecord, StringRecord),
 ) -> Result<bool, JsonError> {
     // Each of several concatenated files may begin with a byte order mark.
-    let text = unfenced(text).replace('\u{feff}', "");
+    let text = strip_code_fence(text).replace('\u{feff}', "");
     let mut pages = Pages {
         each,
         records: 0,

@@ -13,17 +13,20 @@ const SES: &str = r#"{
 const CREATED_MS: Option<u64> = Some(1_706_724_000_000);
 
 fn read(text: &str) -> Import {
-    let found = import(text.as_bytes(), Options::default()).unwrap();
-    assert!(found.invalid.is_empty(), "{found:?}");
-    found
+    let imported = import(text.as_bytes(), Options::default()).unwrap();
+    assert!(imported.invalid.is_empty(), "{imported:?}");
+    imported
 }
 
-fn causes(found: &Import) -> Vec<Cause> {
-    found.entries.iter().map(|entry| entry.cause).collect()
+fn causes(imported: &Import) -> Vec<Cause> {
+    imported.entries.iter().map(|entry| entry.cause).collect()
 }
 
-fn warns(found: &Import, text: &str) -> bool {
-    found.warnings.iter().any(|warning| warning.contains(text))
+fn warns(imported: &Import, text: &str) -> bool {
+    imported
+        .warnings
+        .iter()
+        .any(|warning| warning.contains(text))
 }
 
 #[test]
@@ -61,9 +64,9 @@ fn each_list_gives_its_cause_and_time() {
         (postmark_bounce("BadEmailAddress", true), Bounce),
         (postmark_bounce("SpamComplaint", true), Complaint),
     ] {
-        let found = read(&text);
-        assert_eq!(causes(&found), [cause], "{text}");
-        assert_eq!(found.entries[0].created_ms, CREATED_MS, "{text}");
+        let imported = read(&text);
+        assert_eq!(causes(&imported), [cause], "{text}");
+        assert_eq!(imported.entries[0].created_ms, CREATED_MS, "{text}");
     }
 }
 
@@ -101,10 +104,10 @@ fn blocks_and_temporary_failures_are_skipped_with_a_warning() {
         ));
     }
     for text in files {
-        let found = read(&text);
-        assert!(found.entries.is_empty(), "{text}");
+        let imported = read(&text);
+        assert!(imported.entries.is_empty(), "{text}");
         assert!(
-            warns(&found, "1 row(s) are skipped") && warns(&found, "a@x.example"),
+            warns(&imported, "1 row(s) are skipped") && warns(&imported, "a@x.example"),
             "{text}"
         );
     }
@@ -130,7 +133,7 @@ fn a_csv_row_is_imported_unless_it_describes_a_valid_address() {
 }
 
 #[test]
-fn a_list_reads_the_same_however_it_was_saved() {
+fn import_is_independent_of_encoding_and_layout() {
     let expected = read(SES).entries;
     let windows = format!("\u{feff}{}", SES.replace('\n', "\r\n"));
     let (first, second) = (SES.replace("b@", "a@"), SES.replace("a@", "b@"));
@@ -146,9 +149,9 @@ fn a_list_reads_the_same_however_it_was_saved() {
     files.push(windows.encode_utf16().flat_map(u16::to_le_bytes).collect());
     files.push(SES.encode_utf16().flat_map(u16::to_be_bytes).collect());
     for file in files {
-        let found = import(&file, Options::default()).unwrap();
+        let imported = import(&file, Options::default()).unwrap();
         assert_eq!(
-            found.entries,
+            imported.entries,
             expected,
             "{}",
             String::from_utf8_lossy(&file)
@@ -159,7 +162,7 @@ fn a_list_reads_the_same_however_it_was_saved() {
 }
 
 #[test]
-fn a_missing_page_is_pointed_out() {
+fn missing_page_produces_a_warning() {
     let first = SES.replacen('{', r#"{"NextToken": "abc","#, 1);
     assert!(warns(&read(&first), "other pages"));
     assert!(read(&(first + SES)).warnings.is_empty());
@@ -169,7 +172,7 @@ fn a_missing_page_is_pointed_out() {
 }
 
 #[test]
-fn a_fault_is_named_with_its_position() {
+fn errors_include_the_position() {
     let broken = "[\r\n{\"email\": \"a@x.example\"}\r\n{}]";
     let error = import(broken.as_bytes(), Options::default()).unwrap_err();
     assert!(

@@ -93,8 +93,8 @@ impl Layout {
     }
 
     /// For the field names of a JSON object; `None` if none of them stands for the address.
-    pub(super) fn of_names(names: &StringRecord) -> Option<Layout> {
-        Some(Layout::new(names, by_name(names)?, true))
+    pub(super) fn from_field_names(names: &StringRecord) -> Option<Layout> {
+        Some(Layout::new(names, columns_by_name(names)?, true))
     }
 
     pub(super) fn find(text: &str) -> Result<Layout, String> {
@@ -108,7 +108,11 @@ impl Layout {
             .filter(|rest| rest.len() == 1);
         let separators = declared.map_or(SEPARATORS, str::as_bytes);
         let at_line = |number: usize, has_header: bool| {
-            let columns: Columns = if has_header { by_name } else { by_content };
+            let columns: Columns = if has_header {
+                columns_by_name
+            } else {
+                columns_by_content
+            };
             let layouts = separators.iter().filter_map(|&separator| {
                 let rows = Rows::new(lines[number], separator, 0).ok()?;
                 let (_, row) = rows.iter().next()?;
@@ -148,7 +152,7 @@ impl Layout {
     }
 }
 
-fn by_name(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
+fn columns_by_name(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
     let cells: Vec<String> = row.iter().map(keyword).collect();
     let mut columns = Vec::new();
     for (column, names) in NAMES {
@@ -162,10 +166,10 @@ fn by_name(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
     (columns.first()?.0 == Column::Address).then_some(columns)
 }
 
-fn by_content(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
+fn columns_by_content(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
     let mut addresses = (0..row.len()).filter(|at| normalize_address(&row[*at]).is_ok());
     let mut columns = vec![(Column::Address, addresses.next()?)];
-    let reason = row.iter().position(|cell| cause_named(cell).is_some());
+    let reason = row.iter().position(|cell| parse_cause(cell).is_some());
     columns.extend(reason.map(|at| (Column::Reason, at)));
     // A bare number could be anything.
     let created = row
@@ -184,7 +188,7 @@ pub(super) fn keyword(text: &str) -> String {
 }
 
 /// The cause for our own word or a provider's.
-pub(super) fn cause_named(text: &str) -> Option<Cause> {
+pub(super) fn parse_cause(text: &str) -> Option<Cause> {
     match keyword(text).as_str() {
         "manual" | "manualsuppression" | "manuallydeactivated" => Some(Cause::Manual),
         "bounce" | "bounced" | "hardbounce" | "invalid" | "bademailaddress" => Some(Cause::Bounce),

@@ -11,8 +11,8 @@ const SHOP: Options<'static> = Options {
     encoding: None,
 };
 
-fn read(octets: &[u8], options: Options<'_>) -> Result<Vec<Entry>, String> {
-    let found = import(octets, options)?;
+fn read(bytes: &[u8], options: Options<'_>) -> Result<Vec<Entry>, String> {
+    let found = import(bytes, options)?;
     found
         .invalid
         .into_iter()
@@ -21,7 +21,7 @@ fn read(octets: &[u8], options: Options<'_>) -> Result<Vec<Entry>, String> {
 }
 
 #[test]
-fn the_providers_words_become_causes() {
+fn provider_reasons_map_to_causes() {
     use Cause::{Bounce, Complaint, Manual, Unsubscribe};
     for (name, causes, created) in [
         ("ses", vec![Bounce, Complaint], None),
@@ -47,7 +47,7 @@ fn the_providers_words_become_causes() {
 }
 
 #[test]
-fn a_list_reads_the_same_however_it_was_saved() {
+fn import_is_independent_of_encoding_and_layout() {
     let plain = "email,created,note\na@x.example,2024-02-01,\"Müller,;\"\"M\"\"\"\nb@x.example,2024-01-31,\n";
     let expected = read(plain.as_bytes(), SHOP).unwrap();
     assert_eq!((expected.len(), &*expected[0].note), (2, "Müller,;\"M\""));
@@ -94,7 +94,7 @@ fn a_list_reads_the_same_however_it_was_saved() {
 }
 
 #[test]
-fn a_fault_is_named_with_its_line() {
+fn errors_include_the_line_number() {
     let cases: [(&[u8], &str); 11] = [
         (b"", "the file is empty"),
         (b"PK\x03\x04", "the file is a workbook"),
@@ -136,7 +136,7 @@ fn a_fault_is_named_with_its_line() {
 }
 
 #[test]
-fn a_column_that_is_ignored_is_named() {
+fn ignored_column_produces_a_warning() {
     let warnings = |file: &str| import(file.as_bytes(), SHOP).unwrap().warnings;
     let found = warnings("email,Valid until,\na@x.example,2030-01-31,");
     assert_eq!(found.len(), 1, "{found:?}");

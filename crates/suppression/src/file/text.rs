@@ -4,7 +4,7 @@ use csv::StringRecord;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 /// Octets that are inspected to recognize UTF-16 without a byte order mark: a line or two.
-const SNIFFED_OCTETS: usize = 200;
+const SNIFF_BYTES: usize = 200;
 
 /// How files start that people mistake for CSV.
 const OTHER_FORMATS: [(&[u8], &str); 5] = [
@@ -16,10 +16,10 @@ const OTHER_FORMATS: [(&[u8], &str); 5] = [
 ];
 
 /// The text with LF line ends, and whether its encoding is a guess.
-pub(super) fn decode(octets: &[u8], label: Option<&str>) -> Result<(String, bool), String> {
+pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool), String> {
     if let Some((_, format)) = OTHER_FORMATS
         .iter()
-        .find(|(start, _)| octets.starts_with(start))
+        .find(|(start, _)| bytes.starts_with(start))
     {
         return Err(format!(
             "the file is {format}; save the list as CSV in UTF-8"
@@ -31,10 +31,10 @@ pub(super) fn decode(octets: &[u8], label: Option<&str>) -> Result<(String, bool
                 "the encoding {label:?} is not known; give a name such as windows-1252 or shift_jis"
             )
         })?,
-        None => detect(octets),
+        None => detect(bytes),
     };
     // A byte order mark overrides the encoding.
-    let (text, used, is_malformed) = encoding.decode(octets);
+    let (text, used, is_malformed) = encoding.decode(bytes);
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     if is_malformed {
         let line = 1 + text
@@ -49,13 +49,13 @@ pub(super) fn decode(octets: &[u8], label: Option<&str>) -> Result<(String, bool
     Ok((text, label.is_none() && used == WINDOWS_1252))
 }
 
-fn detect(octets: &[u8]) -> &'static Encoding {
-    let head = &octets[..octets.len().min(SNIFFED_OCTETS)];
+fn detect(bytes: &[u8]) -> &'static Encoding {
+    let head = &bytes[..bytes.len().min(SNIFF_BYTES)];
     let is_mostly_zero = |from: usize| {
         head.iter()
             .skip(from)
             .step_by(2)
-            .filter(|octet| **octet == 0)
+            .filter(|byte| **byte == 0)
             .count()
             > head.len() / 4
     };
@@ -63,7 +63,7 @@ fn detect(octets: &[u8]) -> &'static Encoding {
         UTF_16LE
     } else if is_mostly_zero(0) {
         UTF_16BE
-    } else if std::str::from_utf8(octets).is_ok() {
+    } else if std::str::from_utf8(bytes).is_ok() {
         UTF_8
     } else {
         WINDOWS_1252
@@ -115,12 +115,12 @@ impl Rows {
 
     /// The rows that are not empty, each with the line on which it starts.
     pub(super) fn iter(&self) -> impl Iterator<Item = (usize, StringRecord)> {
-        let octets = self.text.as_bytes();
+        let bytes = self.text.as_bytes();
         let reader = csv::ReaderBuilder::new()
             .has_headers(false)
             .flexible(true)
             .delimiter(self.separator)
-            .from_reader(octets);
+            .from_reader(bytes);
         // A flexible reader of UTF-8 in memory has no errors.
         reader
             .into_records()
@@ -128,9 +128,9 @@ impl Rows {
             .filter_map(move |row| {
                 let position = row.position()?;
                 // The position is that before the empty lines which the reader skipped.
-                let skipped = octets[position.byte() as usize..]
+                let skipped = bytes[position.byte() as usize..]
                     .iter()
-                    .take_while(|octet| **octet == b'\n')
+                    .take_while(|byte| **byte == b'\n')
                     .count();
                 let line = self.lines_before + position.line() as usize + skipped;
                 let has_content = row.iter().any(|cell| !cell.trim().is_empty());

@@ -12,7 +12,7 @@ use rustls::{
     SupportedProtocolVersion,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tls_client::{ClientCache, TlsClients, Untrusted};
+use tls_client::{CertificateRejection, ClientCache, TlsClients};
 
 /// An X.509 version 1 certificate for `old.test`, valid for a century, and its key.
 const VERSION_1: &str = "\
@@ -69,7 +69,8 @@ fn handshake(
     host: &'static str,
 ) -> io::Result<HandshakeKind> {
     let name = ServerName::try_from(host).unwrap();
-    let mut client = Connection::from(ClientConnection::new(clients.known.clone(), name).unwrap());
+    let mut client =
+        Connection::from(ClientConnection::new(clients.verified.clone(), name).unwrap());
     let mut server = Connection::from(ServerConnection::new(server.clone()).unwrap());
     // Two round trips also bring the session tickets.
     for _ in 0..2 {
@@ -107,9 +108,9 @@ fn a_pinned_version_1_certificate_needs_its_name_and_its_key() {
         handshake(&clients(), &genuine, "old.test").unwrap();
 
         let error = handshake(&clients(), &genuine, "new.test").unwrap_err();
-        let cause = Untrusted::of(&error);
+        let cause = CertificateRejection::from_io_error(&error);
         assert!(
-            matches!(cause, Some(Untrusted::WrongName { .. })),
+            matches!(cause, Some(CertificateRejection::WrongName { .. })),
             "{error}"
         );
 
@@ -119,7 +120,9 @@ fn a_pinned_version_1_certificate_needs_its_name_and_its_key() {
 
         let unpinned = TlsClients::new(None).unwrap();
         let error = handshake(&unpinned, &genuine, "old.test").unwrap_err();
-        let text = Untrusted::of(&error).unwrap().with_advice();
+        let text = CertificateRejection::from_io_error(&error)
+            .unwrap()
+            .with_advice();
         assert!(text.contains("--tls-ca") && text.contains("caSecretName"));
     }
 }
@@ -139,8 +142,11 @@ fn a_session_is_resumed_only_under_the_bundles_that_verified_it() {
         assert_eq!(connect(&[bundle(&ca)]).unwrap(), HandshakeKind::Resumed);
         for bundles in [vec![], vec![bundle(&other)]] {
             let error = connect(&bundles).unwrap_err();
-            let cause = Untrusted::of(&error);
-            assert!(matches!(cause, Some(Untrusted::UnknownCa(_))), "{error}");
+            let cause = CertificateRejection::from_io_error(&error);
+            assert!(
+                matches!(cause, Some(CertificateRejection::UnknownCa(_))),
+                "{error}"
+            );
         }
         let both = [bundle(&other), bundle(&ca)];
         assert_eq!(connect(&both).unwrap(), HandshakeKind::Full);

@@ -2,37 +2,39 @@
 
 use std::sync::Arc;
 
-use tls_policy::cache::{BACK_OFF_MS, Cached, Fetched, LIFETIME_MS_MIN};
+use tls_policy::cache::{BACK_OFF_MS, FetchedPolicy, LIFETIME_MS_MIN, PolicyCacheEntry};
 use tls_policy::sts::{Policy, Record};
 
 const DAY: u64 = 86_400_000;
 
-fn fetched(id: &str, at_ms: u64, mode: &str, days: u64) -> Fetched {
+fn fetched(id: &str, at_ms: u64, mode: &str, days: u64) -> FetchedPolicy {
     let text = format!(
         "version: STSv1\nmode: {mode}\nmx: a.test\nmax_age: {}",
         days * 86_400
     );
     let policy = Arc::new(Policy::parse(text.as_bytes()).unwrap());
     let id = id.into();
-    Fetched { id, at_ms, policy }
+    FetchedPolicy { id, at_ms, policy }
 }
 
-fn holding(mode: &str, days: u64) -> Cached {
-    let mut cached = Cached::default();
+fn holding(mode: &str, days: u64) -> PolicyCacheEntry {
+    let mut cached = PolicyCacheEntry::default();
     cached.replace(fetched("1", 0, mode, days));
     cached
 }
 
 /// Whether mail waits for the fetch, if one is due.
-fn due(cached: &Cached, id: Option<&str>, now_ms: u64) -> Option<bool> {
+fn due(cached: &PolicyCacheEntry, id: Option<&str>, now_ms: u64) -> Option<bool> {
     let record = id.map(|id| Record { id: id.into() });
-    cached.due(record.as_ref(), now_ms).map(|due| due.is_news)
+    cached
+        .due_fetch(record.as_ref(), now_ms)
+        .map(|due| due.is_news)
 }
 
 #[test]
 fn a_policy_is_fetched_for_a_new_id_and_renewed_before_it_expires() {
-    assert_eq!(due(&Cached::default(), None, 0), None);
-    assert_eq!(due(&Cached::default(), Some("1"), 0), Some(true));
+    assert_eq!(due(&PolicyCacheEntry::default(), None, 0), None);
+    assert_eq!(due(&PolicyCacheEntry::default(), Some("1"), 0), Some(true));
     let week = holding("enforce", 7);
     for (id, now, expected) in [
         (Some("1"), DAY - 1, None),
@@ -61,16 +63,16 @@ fn a_failed_fetch_keeps_the_policy_and_is_not_repeated_at_once() {
 }
 
 #[test]
-fn a_stored_policy_counts_if_it_is_the_later_one() {
-    let mut cached = Cached::default();
+fn stored_policy_is_adopted_only_if_newer() {
+    let mut cached = PolicyCacheEntry::default();
     for (id, at_ms, expected) in [("a", 5, "a"), ("b", 4, "a"), ("c", 6, "c")] {
         let stored = fetched(id, at_ms, "enforce", 1);
         assert_eq!(
-            Fetched::decode(stored.encode().as_bytes()).as_ref(),
+            FetchedPolicy::decode(stored.encode().as_bytes()).as_ref(),
             Some(&stored)
         );
         cached.adopt(stored);
         assert_eq!(cached.current(10).unwrap().id, expected);
     }
-    assert_eq!(Fetched::decode(b"1 x\nversion: STSv1"), None);
+    assert_eq!(FetchedPolicy::decode(b"1 x\nversion: STSv1"), None);
 }

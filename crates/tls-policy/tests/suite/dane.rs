@@ -5,9 +5,9 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, digest};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls_pki_types::{CertificateDer, UnixTime};
-use tls_policy::dane::{Dane, Mismatch, Tlsa};
+use tls_policy::dane::{Dane, DaneMismatch, Tlsa};
 use tls_policy::sts::Policy;
-use tls_policy::{Demand, Published};
+use tls_policy::{TlsRequirement, TlsaStatus};
 
 type Issued = CertifiedIssuer<'static, KeyPair>;
 
@@ -37,7 +37,7 @@ fn naming(usage: u8, certificate: &Issued) -> Tlsa {
     tlsa(usage, 0, 1, digest(&SHA256, certificate.der()).as_ref())
 }
 
-fn verify(records: &[Tlsa], chain: &[&Issued]) -> Result<(), Mismatch> {
+fn verify(records: &[Tlsa], chain: &[&Issued]) -> Result<(), DaneMismatch> {
     let chain: Vec<CertificateDer> = chain.iter().map(|one| one.der().clone()).collect();
     let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
     let dane = Dane::new("mx.a.test", "a.test", records.to_vec()).unwrap();
@@ -52,7 +52,10 @@ fn an_issuer_counts_only_with_a_valid_chain_to_it() {
     let by_root = [naming(2, &root)];
     assert_eq!(verify(&by_root, &[&own, &root, &middle]), Ok(()));
     assert_eq!(verify(&[naming(2, &middle)], &[&own, &middle]), Ok(()));
-    assert_eq!(verify(&by_root, &[&own, &middle]), Err(Mismatch::NoMatch));
+    assert_eq!(
+        verify(&by_root, &[&own, &middle]),
+        Err(DaneMismatch::NoMatch)
+    );
     assert_eq!(
         verify(&[tlsa(2, 0, 0, root.der())], &[&own, &middle]),
         Ok(())
@@ -63,24 +66,27 @@ fn an_issuer_counts_only_with_a_valid_chain_to_it() {
     for issuer in [&impostor, &customer] {
         let forged = issue("mx.a.test", false, Some(issuer));
         let found = verify(&by_root, &[&forged, issuer, &root]);
-        assert!(matches!(found, Err(Mismatch::Chain(_))), "{found:?}");
+        assert!(matches!(found, Err(DaneMismatch::Chain(_))), "{found:?}");
     }
 }
 
 #[test]
-fn each_usage_names_its_own_place_in_the_chain() {
+fn each_usage_matches_only_its_chain_position() {
     let root = issue("root.test", true, None);
     let own = issue("mx.a.test", false, Some(&root));
     for record in [naming(3, &root), naming(2, &own)] {
-        assert_eq!(verify(&[record], &[&own, &root]), Err(Mismatch::NoMatch));
+        assert_eq!(
+            verify(&[record], &[&own, &root]),
+            Err(DaneMismatch::NoMatch)
+        );
     }
 }
 
 #[test]
-fn only_a_well_formed_stronger_digest_of_the_same_kind_displaces_a_weaker_one() {
+fn valid_stronger_digest_supersedes_weaker_of_same_kind() {
     let own = issue("else.test", false, None);
     let beside = |other| verify(&[naming(3, &own), other], &[&own]);
-    assert_eq!(beside(tlsa(3, 0, 2, &[0; 64])), Err(Mismatch::NoMatch));
+    assert_eq!(beside(tlsa(3, 0, 2, &[0; 64])), Err(DaneMismatch::NoMatch));
     assert_eq!(beside(tlsa(3, 0, 2, &[0; 63])), Ok(()));
     assert_eq!(beside(tlsa(3, 1, 2, &[0; 64])), Ok(()));
     assert_eq!(
@@ -94,7 +100,7 @@ fn only_a_well_formed_stronger_digest_of_the_same_kind_displaces_a_weaker_one() 
 
 #[test]
 fn records_of_other_kinds_are_unusable() {
-    for (usage, selector, matching, octets) in [
+    for (usage, selector, matching, length) in [
         (0, 0, 1, 32),
         (1, 1, 1, 32),
         (4, 1, 1, 32),
@@ -103,7 +109,7 @@ fn records_of_other_kinds_are_unusable() {
         (3, 1, 1, 31),
         (3, 1, 0, 0),
     ] {
-        let record = tlsa(usage, selector, matching, &vec![0; octets]);
+        let record = tlsa(usage, selector, matching, &vec![0; length]);
         assert_eq!(
             Dane::new("mx.a.test", "a.test", vec![record.clone()]),
             None,
@@ -113,47 +119,67 @@ fn records_of_other_kinds_are_unusable() {
 }
 
 #[test]
-fn domains_have_equal_demands_unless_their_names_count() {
+fn requirements_differ_by_domain_only_for_dane_ta() {
     let of = |domain, usage| Dane::new("mx.test", domain, vec![tlsa(usage, 1, 1, &[0; 32])]);
     assert_eq!(of("a.test", 3), of("b.test", 3));
     assert_ne!(of("a.test", 2), of("b.test", 2));
 }
 
 #[test]
-fn dane_decides_where_it_can_and_mta_sts_elsewhere() {
+fn dane_takes_precedence_over_mta_sts() {
     let dane = Dane::new("mx.test", "a.test", vec![tlsa(3, 1, 1, &[0; 32])]).unwrap();
     let of = |tlsa, mode: &str, mx: &str| {
         let text = format!("version: STSv1\nmode: {mode}\nmx: {mx}\nmax_age: 1");
-        Demand::of(
+        TlsRequirement::for_host(
             "mx.test",
             tlsa,
             Some(&Policy::parse(text.as_bytes()).unwrap()),
         )
     };
-    let usable = Published::Usable(dane.clone());
+    let usable = TlsaStatus::Usable(dane.clone());
     for (tlsa, mode, mx, expected) in [
-        (usable, "enforce", "else.test", Demand::Dane(dane.into())),
-        (Published::Unknown, "enforce", "mx.test", Demand::Unknown),
         (
-            Published::Unusable,
+            usable,
+            "enforce",
+            "else.test",
+            TlsRequirement::Dane(dane.into()),
+        ),
+        (
+            TlsaStatus::Unknown,
             "enforce",
             "mx.test",
-            Demand::Certificate,
+            TlsRequirement::Unknown,
         ),
         (
-            Published::Unusable,
+            TlsaStatus::Unusable,
+            "enforce",
+            "mx.test",
+            TlsRequirement::Certificate,
+        ),
+        (
+            TlsaStatus::Unusable,
             "testing",
             "mx.test",
-            Demand::Encryption,
+            TlsRequirement::Encryption,
         ),
-        (Published::Nothing, "enforce", "else.test", Demand::Unlisted),
         (
-            Published::Nothing,
+            TlsaStatus::Nothing,
+            "enforce",
+            "else.test",
+            TlsRequirement::Unlisted,
+        ),
+        (
+            TlsaStatus::Nothing,
             "testing",
             "else.test",
-            Demand::Testing { is_listed: false },
+            TlsRequirement::Testing { is_listed: false },
         ),
-        (Published::Nothing, "none", "mx.test", Demand::Nothing),
+        (
+            TlsaStatus::Nothing,
+            "none",
+            "mx.test",
+            TlsRequirement::Nothing,
+        ),
     ] {
         assert_eq!(of(tlsa, mode, mx), expected);
     }

@@ -6,7 +6,7 @@ use tls_policy::sts::{Mode, Policy, Record, RecordError, matches};
 
 #[test]
 fn exactly_one_valid_record_announces_a_policy() {
-    let id = |records: &[&str]| Record::of(records).map(|record| record.id);
+    let id = |records: &[&str]| Record::from_txt_records(records).map(|record| record.id);
     for good in [
         "v=STSv1; id=a1",
         "v=STSv1;id=a1;",
@@ -31,7 +31,7 @@ fn exactly_one_valid_record_announces_a_policy() {
 }
 
 #[test]
-fn a_policy_is_read_as_people_write_it() {
+fn policy_parsing_is_lenient() {
     let text = "\u{feff}version: STSv1\nmode:enforce \r\nmode: none\n\nfuture: 1\nmx: MX.a.test.\nmx:\t*.b.test\nmax_age: 9999999999";
     let policy = Policy::parse(text.as_bytes()).unwrap();
     let expected = Policy {
@@ -45,7 +45,7 @@ fn a_policy_is_read_as_people_write_it() {
 }
 
 #[test]
-fn a_policy_with_a_fault_says_which() {
+fn invalid_policy_gives_specific_error() {
     let good = "version: STSv1\nmode: testing\nmx: a.test\nmax_age: 60\n";
     for (from, to, part) in [
         ("STSv1", "STSv2", "version"),

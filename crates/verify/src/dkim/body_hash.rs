@@ -4,17 +4,17 @@
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 use memchr::memchr;
 
-use super::signature::Form;
+use super::signature::Canonicalization;
 
 /// Octets that are gathered before they are hashed: a call for each line costs more than the copy.
 const GATHER_BYTES: usize = 8 * 1024;
 
 /// A hash, and the octets of the canonical body that it covers; `None`: all.
-pub(super) type Hashed = (Option<u64>, Digest);
+pub(super) type PrefixHash = (Option<u64>, Digest);
 
 /// Brings a body into its form and hashes that.
-pub(super) struct BodyHash {
-    form: Form,
+pub(super) struct BodyHasher {
+    form: Canonicalization,
     /// Line ends that count only when something follows.
     line_ends: u64,
     /// White space that counts only when something follows within its line.
@@ -30,17 +30,17 @@ struct Sink {
     context: Context,
     gathered: Vec<u8>,
     /// Octets that the context has seen.
-    octets: u64,
+    bytes_hashed: u64,
     /// The lengths that are not reached yet, the shortest last.
     lengths: Vec<u64>,
-    hashed: Vec<Hashed>,
+    hashed: Vec<PrefixHash>,
 }
 
-impl BodyHash {
+impl BodyHasher {
     /// For the whole body, and for its first so many octets.
-    pub(super) fn new(form: Form, mut lengths: Vec<u64>) -> BodyHash {
+    pub(super) fn new(form: Canonicalization, mut lengths: Vec<u64>) -> BodyHasher {
         lengths.sort_unstable_by(|a, b| b.cmp(a));
-        BodyHash {
+        BodyHasher {
             form,
             line_ends: 0,
             space: false,
@@ -49,14 +49,14 @@ impl BodyHash {
             sink: Sink {
                 context: Context::new(&SHA256),
                 gathered: Vec::new(),
-                octets: 0,
+                bytes_hashed: 0,
                 lengths,
                 hashed: Vec::new(),
             },
         }
     }
 
-    pub(super) fn form(&self) -> Form {
+    pub(super) fn form(&self) -> Canonicalization {
         self.form
     }
 
@@ -78,25 +78,25 @@ impl BodyHash {
     }
 
     /// The hashes of the lengths that the body reached, then that of the whole; and the octets of the whole.
-    pub(super) fn finish(mut self) -> (Vec<Hashed>, u64) {
+    pub(super) fn finish(mut self) -> (Vec<PrefixHash>, u64) {
         if self.cr {
             self.data(b"\r");
         }
         // An empty body is one line end in the simple form, and nothing in the relaxed one.
-        if self.any || self.form == Form::Simple {
+        if self.any || self.form == Canonicalization::Simple {
             self.sink.write(b"\r\n");
         }
         let mut sink = self.sink;
         sink.flush();
         sink.hashed.push((None, sink.context.finish()));
-        (sink.hashed, sink.octets)
+        (sink.hashed, sink.bytes_hashed)
     }
 
     fn within_line(&mut self, text: &[u8]) {
         let Some((first, rest)) = text.split_first() else {
             return;
         };
-        if self.form == Form::Simple {
+        if self.form == Canonicalization::Simple {
             return self.data(text);
         }
         // Most lines are in the relaxed form already. No early exit and no branch, so that the compiler uses vectors.
@@ -107,10 +107,7 @@ impl BodyHash {
         if !to_reduce && !matches!(first, b' ' | b'\t') && !text.ends_with(b" ") {
             return self.data(text);
         }
-        for (number, word) in text
-            .split(|octet| matches!(octet, b' ' | b'\t'))
-            .enumerate()
-        {
+        for (number, word) in text.split(|byte| matches!(byte, b' ' | b'\t')).enumerate() {
             self.space |= number > 0;
             if !word.is_empty() {
                 self.data(word);
@@ -132,8 +129,8 @@ impl BodyHash {
 }
 
 impl Sink {
-    fn write(&mut self, octets: &[u8]) {
-        for part in octets.chunks(GATHER_BYTES) {
+    fn write(&mut self, bytes: &[u8]) {
+        for part in bytes.chunks(GATHER_BYTES) {
             if self.gathered.len() + part.len() > GATHER_BYTES {
                 self.flush();
             }
@@ -144,7 +141,7 @@ impl Sink {
     fn flush(&mut self) {
         let mut rest = self.gathered.as_slice();
         while let Some(&length) = self.lengths.last() {
-            let missing = usize::try_from(length - self.octets).unwrap_or(usize::MAX);
+            let missing = usize::try_from(length - self.bytes_hashed).unwrap_or(usize::MAX);
             let Some((within, beyond)) = rest.split_at_checked(missing) else {
                 break;
             };
@@ -152,10 +149,10 @@ impl Sink {
             self.hashed
                 .push((Some(length), self.context.clone().finish()));
             self.lengths.pop();
-            (self.octets, rest) = (length, beyond);
+            (self.bytes_hashed, rest) = (length, beyond);
         }
         self.context.update(rest);
-        self.octets += rest.len() as u64;
+        self.bytes_hashed += rest.len() as u64;
         self.gathered.clear();
     }
 }

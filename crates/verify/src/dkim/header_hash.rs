@@ -4,11 +4,11 @@ use std::collections::HashMap;
 
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 
-use super::signature::{Form, Signature};
+use super::signature::{Canonicalization, Signature};
 use crate::header::Field;
 
 /// The fields of a header by name, so that a signature costs what it covers and not a search for each name.
-pub(super) struct Index<'a> {
+pub(super) struct FieldIndex<'a> {
     fields: &'a [Field<'a>],
     /// By name in lower case, from the top.
     places: HashMap<Vec<u8>, Vec<usize>>,
@@ -16,25 +16,29 @@ pub(super) struct Index<'a> {
 
 /// What a signature leaves open to change.
 #[derive(Clone, Copy)]
-pub(super) struct Unsigned {
+pub(super) struct UnsignedFields {
     /// A From field.
     pub(super) from: bool,
     /// A Content-Type other than plain text, with which an appended text can hide the signed one.
     pub(super) structure: bool,
 }
 
-impl<'a> Index<'a> {
-    pub(super) fn new(fields: &'a [Field<'a>]) -> Index<'a> {
+impl<'a> FieldIndex<'a> {
+    pub(super) fn new(fields: &'a [Field<'a>]) -> FieldIndex<'a> {
         let mut places: HashMap<Vec<u8>, Vec<usize>> = HashMap::new();
         for (place, field) in fields.iter().enumerate() {
             let name = field.name.to_ascii_lowercase();
             places.entry(name).or_default().push(place);
         }
-        Index { fields, places }
+        FieldIndex { fields, places }
     }
 
-    /// The hash for the signature in the field at `own`, and what it does not cover.
-    pub(super) fn hash(&self, signature: &Signature, own: usize) -> (Digest, Unsigned) {
+    /// The hash for the signature in the field at `signature_index`, and what it does not cover.
+    pub(super) fn hash(
+        &self,
+        signature: &Signature,
+        signature_index: usize,
+    ) -> (Digest, UnsignedFields) {
         let mut context = Context::new(&SHA256);
         let mut left: HashMap<&str, &[usize]> = HashMap::new();
         let mut out = Vec::new();
@@ -45,7 +49,7 @@ impl<'a> Index<'a> {
             };
             let left = left.entry(name).or_insert(all.as_slice());
             while let Some(place) = left.split_off_last().copied() {
-                if place != own {
+                if place != signature_index {
                     let field = &self.fields[place];
                     canonical(field, field.value, signature.header_form, &mut out);
                     context.update(&out);
@@ -53,7 +57,7 @@ impl<'a> Index<'a> {
                 }
             }
         }
-        let field = &self.fields[own];
+        let field = &self.fields[signature_index];
         let value = without_data(field.value);
         canonical(field, &value, signature.header_form, &mut out);
         context.update(out.strip_suffix(b"\r\n").unwrap_or(&out));
@@ -62,13 +66,10 @@ impl<'a> Index<'a> {
             left.get(name).copied().or(all).unwrap_or_default()
         };
         let is_plain = |place: &usize| {
-            let kind = self.fields[*place]
-                .value
-                .split(|octet| *octet == b';')
-                .next();
+            let kind = self.fields[*place].value.split(|byte| *byte == b';').next();
             kind.is_some_and(|kind| kind.trim_ascii().eq_ignore_ascii_case(b"text/plain"))
         };
-        let unsigned = Unsigned {
+        let unsigned = UnsignedFields {
             from: !uncovered("from").is_empty(),
             structure: !uncovered("content-type").iter().all(is_plain),
         };
@@ -77,16 +78,16 @@ impl<'a> Index<'a> {
 }
 
 /// Writes a field with this value in the place of what `out` held (RFC 6376 sections 3.4.1 and 3.4.2).
-fn canonical(field: &Field<'_>, value: &[u8], form: Form, out: &mut Vec<u8>) {
+fn canonical(field: &Field<'_>, value: &[u8], form: Canonicalization, out: &mut Vec<u8>) {
     out.clear();
-    if form == Form::Simple {
+    if form == Canonicalization::Simple {
         out.extend_from_slice(&field.raw[..field.raw.len() - field.value.len()]);
         out.extend_from_slice(value);
         return;
     }
     out.extend(field.name.iter().map(u8::to_ascii_lowercase));
     out.push(b':');
-    let words = value.split(|octet| matches!(octet, b' ' | b'\t'));
+    let words = value.split(|byte| matches!(byte, b' ' | b'\t'));
     // A line end within a field is followed by white space, so it ends a word.
     let words = words.map(|word| word.strip_suffix(b"\r\n").unwrap_or(word));
     for (number, word) in words.filter(|word| !word.is_empty()).enumerate() {
@@ -100,8 +101,8 @@ fn canonical(field: &Field<'_>, value: &[u8], form: Form, out: &mut Vec<u8>) {
 
 /// The value of a signature's field with nothing behind `b=`.
 fn without_data(value: &[u8]) -> Vec<u8> {
-    let tags = value.split(|octet| *octet == b';').map(|tag| {
-        match tag.iter().position(|octet| *octet == b'=') {
+    let tags = value.split(|byte| *byte == b';').map(|tag| {
+        match tag.iter().position(|byte| *byte == b'=') {
             Some(at) if tag[..at].trim_ascii() == b"b" => &tag[..=at],
             _ => tag,
         }

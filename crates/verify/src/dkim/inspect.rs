@@ -1,7 +1,7 @@
 //! What can be learned about DKIM signatures without their keys.
 
 use super::SIGNATURES_MAX;
-use super::body_hash::BodyHash;
+use super::body_hash::BodyHasher;
 use super::signature::{self, Signature};
 use crate::header;
 
@@ -33,7 +33,7 @@ pub fn inspect(block: &[u8], body: &[u8]) -> Vec<Inspection> {
             has_length_limit: false,
         };
         match signature {
-            Err((_, why)) => inspection.fault = Some(why),
+            Err((_, reason)) => inspection.fault = Some(reason),
             Ok(signature) => {
                 let names = signature.fields.split(':');
                 inspection.fields = names.map(|name| name.trim_ascii().to_owned()).collect();
@@ -51,7 +51,7 @@ pub fn inspect(block: &[u8], body: &[u8]) -> Vec<Inspection> {
 }
 
 fn body_matches(signature: &Signature, body: &[u8]) -> bool {
-    let mut hash = BodyHash::new(signature.body_form, signature.length.into_iter().collect());
+    let mut hash = BodyHasher::new(signature.body_form, signature.length.into_iter().collect());
     hash.push(body);
     // The first hash is that of the first `l=` bytes, or of the whole body if it is shorter.
     let (hashes, _) = hash.finish();

@@ -47,7 +47,7 @@ pub struct Key {
 
 /// Why a record is no key that can verify mail.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KeyFault {
+pub enum KeyRecordError {
     /// It is no list of tags, or lacks one.
     #[error("the key record is not valid: {0}")]
     Syntax(String),
@@ -79,35 +79,35 @@ impl Key {
     ///
     /// # Errors
     /// When no signature can be verified with it.
-    pub fn parse(record: &[u8]) -> Result<Key, KeyFault> {
-        let syntax = |what: &str| KeyFault::Syntax(what.to_owned());
+    pub fn parse(record: &[u8]) -> Result<Key, KeyRecordError> {
+        let syntax = |what: &str| KeyRecordError::Syntax(what.to_owned());
         let text = String::from_utf8_lossy(record);
         let tags = Tags::parse(&text).map_err(syntax)?;
         if tags.get("v").is_some_and(|version| version != "DKIM1") {
             return Err(syntax("its version is not DKIM1"));
         }
         let data = match tags.get("p").ok_or_else(|| syntax("it has no tag p"))? {
-            "" => return Err(KeyFault::Revoked),
-            data => base64(data).ok_or(KeyFault::Unreadable)?,
+            "" => return Err(KeyRecordError::Revoked),
+            data => base64(data).ok_or(KeyRecordError::Unreadable)?,
         };
         if tags.lists("s", "email") == Some(false) && tags.lists("s", "*") == Some(false) {
-            return Err(KeyFault::NotForMail);
+            return Err(KeyRecordError::NotForMail);
         }
         if tags.lists("h", "sha256") == Some(false) {
-            return Err(KeyFault::NoSha256);
+            return Err(KeyRecordError::NoSha256);
         }
         let kind = tags.get("k").unwrap_or("rsa").to_ascii_lowercase();
         let (kind, bits) = match kind.as_str() {
-            "rsa" => match modulus_bits(&data).ok_or(KeyFault::Unreadable)? {
-                bits if bits < RSA_BITS_MIN => return Err(KeyFault::TooShort(bits)),
-                bits if bits > RSA_BITS_MAX => return Err(KeyFault::TooLong(bits)),
+            "rsa" => match modulus_bits(&data).ok_or(KeyRecordError::Unreadable)? {
+                bits if bits < RSA_BITS_MIN => return Err(KeyRecordError::TooShort(bits)),
+                bits if bits > RSA_BITS_MAX => return Err(KeyRecordError::TooLong(bits)),
                 bits => (KeyType::Rsa, bits),
             },
             "ed25519" if data.len() == ED25519_BYTES => (KeyType::Ed25519, 8 * ED25519_BYTES),
-            "ed25519" => return Err(KeyFault::Unreadable),
+            "ed25519" => return Err(KeyRecordError::Unreadable),
             other => {
                 let other = escaped(other.as_bytes(), TYPE_BYTES_MAX, &[]);
-                return Err(KeyFault::UnknownType(other));
+                return Err(KeyRecordError::UnknownType(other));
             }
         };
         Ok(Key {
@@ -120,7 +120,7 @@ impl Key {
     }
 
     /// Whether this key made the signature over a header with this hash.
-    pub(super) fn signed(&self, hash: &Digest, signature: &[u8]) -> bool {
+    pub(super) fn verify_signature(&self, hash: &Digest, signature: &[u8]) -> bool {
         let verified = match self.kind {
             KeyType::Rsa => {
                 let algorithm = &RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY;
@@ -143,7 +143,7 @@ fn modulus_bits(der: &[u8]) -> Option<usize> {
         (key, _) = element(bits.strip_prefix(&[0])?, SEQUENCE)?;
     }
     let (modulus, _) = element(key, INTEGER)?;
-    let first = modulus.iter().position(|octet| *octet != 0)?;
+    let first = modulus.iter().position(|byte| *byte != 0)?;
     Some(8 * (modulus.len() - first) - modulus[first].leading_zeros() as usize)
 }
 

@@ -16,12 +16,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::header::Field;
 use crate::text::shared_labels;
-use crate::{BROKE_OFF, Outcome, late};
-use body_hash::{BodyHash, Hashed};
-use header_hash::{Index, Unsigned};
+use crate::{LOOKUP_ABORTED, Outcome, timeout_reason};
+use body_hash::{BodyHasher, PrefixHash};
+use header_hash::{FieldIndex, UnsignedFields};
 pub use inspect::{Inspection, inspect};
-pub use key::{Key, KeyFault, KeyType};
-use signature::{Form, Signature};
+pub use key::{Key, KeyRecordError, KeyType};
+use signature::{Canonicalization, Signature};
 
 /// Signatures of one message that are verified: each costs a lookup and a pass over the header. Mail that went through a provider,
 /// a list and a forwarder, each with two algorithms, has six. Those that can count for DMARC are taken first.
@@ -31,7 +31,7 @@ const KEYS_MAX: usize = 3;
 
 /// What came of one signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dkim {
+pub struct DkimResult {
     /// The result (RFC 8601 section 2.7.1).
     pub outcome: Outcome,
     /// Who signed (`d=`), as lower-case A-labels.
@@ -46,9 +46,9 @@ pub struct Dkim {
     pub reason: Option<String>,
 }
 
-impl Dkim {
-    fn unnamed() -> Dkim {
-        Dkim {
+impl DkimResult {
+    fn unnamed() -> DkimResult {
+        DkimResult {
             outcome: Outcome::Neutral,
             domain: None,
             selector: None,
@@ -58,7 +58,7 @@ impl Dkim {
         }
     }
 
-    fn ended(mut self, outcome: Outcome, reason: impl Into<String>) -> Dkim {
+    fn with_outcome(mut self, outcome: Outcome, reason: impl Into<String>) -> DkimResult {
         (self.outcome, self.reason) = (outcome, Some(reason.into()));
         self
     }
@@ -66,21 +66,21 @@ impl Dkim {
 
 /// The signatures of a message whose body is still to come.
 #[derive(Default)]
-pub(crate) struct Signatures {
+pub(crate) struct DkimVerifier {
     /// In the order of the header, each with what is still to be done.
-    all: Vec<(Dkim, Option<Pending>)>,
+    all: Vec<(DkimResult, Option<Pending>)>,
     /// One for each form that a signature uses.
-    bodies: Vec<BodyHash>,
+    bodies: Vec<BodyHasher>,
 }
 
 struct Pending {
     signature: Signature,
     header_hash: Digest,
-    unsigned: Unsigned,
+    unsigned: UnsignedFields,
     records: AbortOnDropHandle<Answer<Vec<u8>>>,
 }
 
-impl Signatures {
+impl DkimVerifier {
     /// Hashes the header and starts to look up keys. `authors`: the domains in From; `now`: seconds since 1970.
     pub(crate) fn begin(
         resolver: &Resolver,
@@ -88,33 +88,33 @@ impl Signatures {
         fields: &[Field<'_>],
         authors: &[String],
         now: u64,
-    ) -> Signatures {
-        let (mut read, mut passed_over) = (Vec::new(), 0);
+    ) -> DkimVerifier {
+        let (mut read, mut skipped) = (Vec::new(), 0);
         for (place, field) in fields.iter().enumerate() {
             if !field.is("dkim-signature") {
                 continue;
             }
-            let (named, signature) = signature::read(field.value, now);
+            let (result, signature) = signature::read(field.value, now);
             // Alignment is not known yet, so prefer the domains closest to an author's.
-            let signer = named.domain.as_deref().unwrap_or_default();
+            let signer = result.domain.as_deref().unwrap_or_default();
             let shared = authors.iter().map(|author| shared_labels(signer, author));
             let rank = (signature.is_err(), Reverse(shared.max()));
-            read.push((rank, place, named, signature));
+            read.push((rank, place, result, signature));
             if read.len() > SIGNATURES_MAX {
                 // The last of the least useful ones.
                 let least = (0..read.len()).max_by_key(|at| read[*at].0);
                 drop(read.remove(least.unwrap_or(0)));
-                passed_over += 1;
+                skipped += 1;
             }
         }
-        let mut signatures = Signatures::default();
+        let mut signatures = DkimVerifier::default();
         if read.is_empty() {
             return signatures;
         }
-        let index = Index::new(fields);
-        for (_, place, named, signature) in read {
+        let index = FieldIndex::new(fields);
+        for (_, place, result, signature) in read {
             signatures.all.push(match signature {
-                Err((outcome, why)) => (named.ended(outcome, why), None),
+                Err((outcome, reason)) => (result.with_outcome(outcome, reason), None),
                 Ok(signature) => {
                     let (header_hash, unsigned) = index.hash(&signature, place);
                     let pending = Pending {
@@ -123,28 +123,30 @@ impl Signatures {
                         header_hash,
                         unsigned,
                     };
-                    (named, Some(pending))
+                    (result, Some(pending))
                 }
             });
         }
-        if passed_over > 0 {
-            let why = format!("signatures that were not verified: {passed_over}");
-            let rest = Dkim::unnamed().ended(Outcome::Policy, why);
+        if skipped > 0 {
+            let reason = format!("signatures that were not verified: {skipped}");
+            let rest = DkimResult::unnamed().with_outcome(Outcome::Policy, reason);
             signatures.all.push((rest, None));
         }
-        signatures.bodies.extend(signatures.body_hash(Form::Simple));
         signatures
             .bodies
-            .extend(signatures.body_hash(Form::Relaxed));
+            .extend(signatures.body_hash(Canonicalization::Simple));
+        signatures
+            .bodies
+            .extend(signatures.body_hash(Canonicalization::Relaxed));
         signatures
     }
 
-    fn body_hash(&self, form: Form) -> Option<BodyHash> {
+    fn body_hash(&self, form: Canonicalization) -> Option<BodyHasher> {
         let pending = self.all.iter().filter_map(|(_, pending)| pending.as_ref());
         let of_form = pending.filter(|pending| pending.signature.body_form == form);
         let mut lengths = of_form.map(|pending| pending.signature.length).peekable();
         lengths.peek()?;
-        Some(BodyHash::new(form, lengths.flatten().collect()))
+        Some(BodyHasher::new(form, lengths.flatten().collect()))
     }
 
     pub(crate) fn body(&mut self, piece: &[u8]) {
@@ -153,21 +155,21 @@ impl Signatures {
         }
     }
 
-    pub(crate) async fn finish(self) -> Vec<Dkim> {
+    pub(crate) async fn finish(self) -> Vec<DkimResult> {
         let (mut simple, mut relaxed) = Default::default();
         for body in self.bodies {
             match body.form() {
-                Form::Simple => simple = body.finish(),
-                Form::Relaxed => relaxed = body.finish(),
+                Canonicalization::Simple => simple = body.finish(),
+                Canonicalization::Relaxed => relaxed = body.finish(),
             }
         }
         let mut results = Vec::with_capacity(self.all.len());
-        for (named, pending) in self.all {
+        for (result, pending) in self.all {
             results.push(match pending {
-                None => named,
+                None => result,
                 Some(pending) => match pending.signature.body_form {
-                    Form::Simple => pending.verify(named, &simple).await,
-                    Form::Relaxed => pending.verify(named, &relaxed).await,
+                    Canonicalization::Simple => pending.verify(result, &simple).await,
+                    Canonicalization::Relaxed => pending.verify(result, &relaxed).await,
                 },
             });
         }
@@ -182,25 +184,29 @@ fn look_up(
 ) -> AbortOnDropHandle<Answer<Vec<u8>>> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         let answer = tokio::time::timeout(limit, resolver.txt(&name)).await;
-        answer.unwrap_or_else(|_| Answer::TempFail(late(&name, limit)))
+        answer.unwrap_or_else(|_| Answer::TempFail(timeout_reason(&name, limit)))
     }))
 }
 
 impl Pending {
-    async fn verify(self, mut named: Dkim, (hashes, octets): &(Vec<Hashed>, u64)) -> Dkim {
+    async fn verify(
+        self,
+        mut result: DkimResult,
+        (hashes, body_length): &(Vec<PrefixHash>, u64),
+    ) -> DkimResult {
         let signature = &self.signature;
         // Some signers count the body before they bring it into its form. If their hash is that of the whole, nothing is unsigned.
-        let covered = signature.length.filter(|length| length < octets);
+        let covered = signature.length.filter(|length| length < body_length);
         let hash = hashes.iter().find(|(length, _)| *length == covered);
         // Before the key: whatever the DNS says, or fails to say, this signature is broken.
         if hash.is_none_or(|(_, hash)| hash.as_ref() != signature.body_hash.as_slice()) {
-            return named.ended(Outcome::Fail, "the body was changed");
+            return result.with_outcome(Outcome::Fail, "the body was changed");
         }
         let answer = self.records.await;
-        let records = match answer.unwrap_or_else(|_| Answer::TempFail(BROKE_OFF.into())) {
+        let records = match answer.unwrap_or_else(|_| Answer::TempFail(LOOKUP_ABORTED.into())) {
             Answer::Found(records) => records,
             Answer::NoRecords | Answer::NoDomain => Vec::new(),
-            Answer::TempFail(why) => return named.ended(Outcome::TempError, why),
+            Answer::TempFail(reason) => return result.with_outcome(Outcome::TempError, reason),
         };
         let mut failure = (Outcome::PermError, "its key is not published".to_owned());
         for record in records.iter().take(KEYS_MAX) {
@@ -210,32 +216,32 @@ impl Pending {
                 Ok(key) if key.strict && signature.for_subdomain => {
                     "its key does not sign for subdomains".into()
                 }
-                Ok(key) if !key.signed(&self.header_hash, &signature.data) => {
-                    let why = "the header was changed, or another key signed it";
-                    failure = (Outcome::Fail, why.into());
+                Ok(key) if !key.verify_signature(&self.header_hash, &signature.data) => {
+                    let reason = "the header was changed, or another key signed it";
+                    failure = (Outcome::Fail, reason.into());
                     continue;
                 }
                 // RFC 6376 section 8.15: a reader may be shown the From that nobody signed.
                 Ok(_) if self.unsigned.from => {
-                    return named.ended(Outcome::Policy, "a From field was added");
+                    return result.with_outcome(Outcome::Policy, "a From field was added");
                 }
                 // RFC 6376 section 8.2: with both, all that a reader sees can be replaced.
                 Ok(_) if covered.is_some() && self.unsigned.structure => {
-                    let why = "neither the end of the body nor its Content-Type is signed";
-                    return named.ended(Outcome::Policy, why);
+                    let reason = "neither the end of the body nor its Content-Type is signed";
+                    return result.with_outcome(Outcome::Policy, reason);
                 }
                 Ok(_) if covered.is_some() => {
-                    return named.ended(Outcome::Pass, "the end of the body is not signed");
+                    return result.with_outcome(Outcome::Pass, "the end of the body is not signed");
                 }
                 Ok(_) => {
-                    named.outcome = Outcome::Pass;
-                    return named;
+                    result.outcome = Outcome::Pass;
+                    return result;
                 }
             };
             if failure.0 == Outcome::PermError {
                 failure.1 = unfit;
             }
         }
-        named.ended(failure.0, failure.1)
+        result.with_outcome(failure.0, failure.1)
     }
 }

@@ -1,7 +1,7 @@
 //! What a DKIM-Signature field says (RFC 6376 sections 3.5 and 6.1.1).
 
 use super::tags::{Tags, base64};
-use super::{Dkim, KeyType};
+use super::{DkimResult, KeyType};
 use crate::{Outcome, text};
 
 /// Seconds that a signature counts beyond its expiry: the signer's clock may be behind.
@@ -13,7 +13,7 @@ const ALGORITHM_BYTES_MAX: usize = 32;
 
 /// RFC 6376 section 3.4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum Canonicalization {
     Simple,
     Relaxed,
 }
@@ -26,8 +26,8 @@ pub(super) struct Signature {
     pub(super) key_name: String,
     /// `i=` names a subdomain of `d=`.
     pub(super) for_subdomain: bool,
-    pub(super) header_form: Form,
-    pub(super) body_form: Form,
+    pub(super) header_form: Canonicalization,
+    pub(super) body_form: Canonicalization,
     /// `h=`, in lower case.
     pub(super) fields: String,
     /// Octets of the canonical body that it covers, if not all.
@@ -40,23 +40,23 @@ pub(super) struct Signature {
 pub(super) type Unusable = (Outcome, &'static str);
 
 /// How a field is named in the results, as far as it can be read, and what it says. `now`: seconds since 1970.
-pub(super) fn read(value: &[u8], now: u64) -> (Dkim, Result<Signature, Unusable>) {
+pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, Unusable>) {
     let value = String::from_utf8_lossy(value);
     let tags = match Tags::parse(&value) {
         Ok(tags) => tags,
-        Err(why) => return (Dkim::unnamed(), Err((Outcome::Neutral, why))),
+        Err(reason) => return (DkimResult::unnamed(), Err((Outcome::Neutral, reason))),
     };
     let start = |data: &str| {
         let packed = data.chars().filter(char::is_ascii_graphic);
         packed.take(SHOWN_CHARACTERS).collect::<String>()
     };
     let algorithm = |name: &str| text::printable(name.as_bytes(), ALGORITHM_BYTES_MAX);
-    let named = Dkim {
+    let named = DkimResult {
         domain: tags.get("d").and_then(text::domain),
         selector: tags.get("s").and_then(selector),
         algorithm: tags.get("a").map(algorithm),
         signature: tags.get("b").map(start),
-        ..Dkim::unnamed()
+        ..DkimResult::unnamed()
     };
     let signature = signature(&tags, &named, now);
     (named, signature)
@@ -66,15 +66,15 @@ pub(super) fn read(value: &[u8], now: u64) -> (Dkim, Result<Signature, Unusable>
 fn selector(written: &str) -> Option<String> {
     let plain = written
         .bytes()
-        .all(|octet| octet.is_ascii_graphic() && octet != b'\\');
+        .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
     match plain {
         true => text::is_name(written).then(|| written.to_ascii_lowercase()),
         false => text::domain(written),
     }
 }
 
-fn signature(tags: &Tags<'_>, named: &Dkim, now: u64) -> Result<Signature, Unusable> {
-    let unreadable = |why: &'static str| (Outcome::Neutral, why);
+fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature, Unusable> {
+    let unreadable = |reason: &'static str| (Outcome::Neutral, reason);
     let required = |name: &str| {
         tags.get(name)
             .ok_or(unreadable("a required tag is missing"))
@@ -83,7 +83,7 @@ fn signature(tags: &Tags<'_>, named: &Dkim, now: u64) -> Result<Signature, Unusa
         let read = |digits| text::number(digits).ok_or(unreadable("a number is not valid"));
         tags.get(name).map(read).transpose()
     };
-    let octets = |name: &str| base64(required(name)?).ok_or(unreadable("its base64 is not valid"));
+    let decoded = |name: &str| base64(required(name)?).ok_or(unreadable("its base64 is not valid"));
     if required("v")? != "1" {
         return Err(unreadable("its version is unknown"));
     }
@@ -115,8 +115,8 @@ fn signature(tags: &Tags<'_>, named: &Dkim, now: u64) -> Result<Signature, Unusa
     let forms = tags.get("c").unwrap_or("simple");
     let (header_form, body_form) = forms.split_once('/').unwrap_or((forms, "simple"));
     let form = |name: &str| match name.to_ascii_lowercase().as_str() {
-        "simple" => Ok(Form::Simple),
-        "relaxed" => Ok(Form::Relaxed),
+        "simple" => Ok(Canonicalization::Simple),
+        "relaxed" => Ok(Canonicalization::Relaxed),
         _ => Err(unreadable("its canonicalization is unknown")),
     };
     let signature = Signature {
@@ -127,8 +127,8 @@ fn signature(tags: &Tags<'_>, named: &Dkim, now: u64) -> Result<Signature, Unusa
         body_form: form(body_form)?,
         fields,
         length: number("l")?,
-        body_hash: octets("bh")?,
-        data: octets("b")?,
+        body_hash: decoded("bh")?,
+        data: decoded("b")?,
     };
     match (number("t")?, number("x")?) {
         (Some(made), Some(ends)) if ends < made => Err(unreadable("it expires before it was made")),

@@ -39,6 +39,6 @@ impl<'a> Tags<'a> {
 /// Base64 with white space anywhere in it.
 pub(super) fn base64(value: &str) -> Option<Vec<u8>> {
     let mut packed = value.as_bytes().to_vec();
-    packed.retain(|octet| !octet.is_ascii_whitespace());
+    packed.retain(|byte| !byte.is_ascii_whitespace());
     STANDARD_PAD_INDIFFERENT.decode(packed).ok()
 }

@@ -3,7 +3,7 @@
 
 use mail::{Host, author};
 
-use super::{Dmarc, Policy};
+use super::{DmarcResult, Policy};
 use crate::header::Field;
 use crate::{Outcome, text};
 
@@ -13,7 +13,7 @@ pub const AUTHOR_DOMAINS_MAX: usize = 8;
 
 /// What From says.
 #[derive(Debug, Default)]
-pub(crate) struct Authors {
+pub(crate) struct AuthorDomains {
     /// Each once, as lower-case A-labels.
     pub(crate) domains: Vec<String>,
     too_many: bool,
@@ -22,9 +22,9 @@ pub(crate) struct Authors {
     unreadable: bool,
 }
 
-impl Authors {
-    pub(crate) fn of(fields: &[Field<'_>]) -> Authors {
-        let mut authors = Authors::default();
+impl AuthorDomains {
+    pub(crate) fn from_fields(fields: &[Field<'_>]) -> AuthorDomains {
+        let mut authors = AuthorDomains::default();
         for field in fields.iter().filter(|field| field.is("from")) {
             authors.fields += 1;
             authors.read(field.value);
@@ -35,7 +35,7 @@ impl Authors {
     fn read(&mut self, value: &[u8]) {
         // The first has the domains of addresses that are not valid, the second all addresses of a malformed mailbox.
         let domains = author::domains(value);
-        let addresses = author::of_header(&[b"From:", value].concat());
+        let addresses = author::from_addresses(&[b"From:", value].concat());
         for domain in domains.iter().flatten() {
             self.add(domain);
         }
@@ -74,7 +74,7 @@ impl Authors {
     }
 
     /// The result for what is wrong with From, beside those for its domains; there is one where it has no domain.
-    pub(crate) fn fault(&self) -> Option<Dmarc> {
+    pub(crate) fn invalid_from_result(&self) -> Option<DmarcResult> {
         let (disposition, reason) = match self.fields {
             _ if self.too_many => {
                 let reason = format!("From names more than {AUTHOR_DOMAINS_MAX} domains");
@@ -87,7 +87,7 @@ impl Authors {
             }
             _ => return None,
         };
-        Some(Dmarc {
+        Some(DmarcResult {
             outcome: Outcome::PermError,
             domain: None,
             policy: None,

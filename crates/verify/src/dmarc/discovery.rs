@@ -4,7 +4,7 @@ use dns::Resolver;
 
 use super::{Policy, Record};
 use crate::DEADLINE;
-use crate::tree_walk::{Lookups, Walk};
+use crate::tree_walk::{Lookups, TreeWalk};
 
 /// What the DNS has for an author's domain. Each `domain` is without `_dmarc.`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,18 +44,18 @@ pub enum Discovery {
 pub async fn discover(resolver: &Resolver, domain: &str) -> Discovery {
     let lookups = Lookups::new(resolver, DEADLINE);
     let walk = lookups.walk(domain).await;
-    Discovery::of(&lookups, &walk).await
+    Discovery::from_walk(&lookups, &walk).await
 }
 
 /// What [`discover`] would find if `domain` had no record of its own.
 pub async fn discover_inherited(resolver: &Resolver, domain: &str) -> Discovery {
     let lookups = Lookups::new(resolver, DEADLINE);
     let walk = lookups.walk_parents(domain).await;
-    Discovery::of(&lookups, &walk).await
+    Discovery::from_walk(&lookups, &walk).await
 }
 
 impl Discovery {
-    pub(crate) async fn of(lookups: &Lookups, walk: &Walk) -> Discovery {
+    pub(crate) async fn from_walk(lookups: &Lookups, walk: &TreeWalk) -> Discovery {
         let author = walk.start.as_str();
         let at = |name: &str| walk.records.iter().find(|(domain, _)| domain == name);
         let chosen = match (at(author), walk.organizational_domain()) {

@@ -9,12 +9,12 @@ use std::fmt;
 use rand::RngExt;
 
 pub use crate::alignment::{Alignment, AlignmentChecker};
-use crate::dkim::Dkim;
-use crate::spf::Spf;
+use crate::dkim::DkimResult;
+use crate::spf::SpfResult;
 pub use crate::tree_walk::{LookupError, is_record, tags};
 use crate::{Outcome, UNDECIDED};
 pub use authors::AUTHOR_DOMAINS_MAX;
-pub(crate) use authors::Authors;
+pub(crate) use authors::AuthorDomains;
 pub use discovery::{Discovery, discover, discover_inherited};
 pub use record::Record;
 
@@ -63,7 +63,7 @@ impl fmt::Display for Policy {
 
 /// What DMARC says of one domain in From.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dmarc {
+pub struct DmarcResult {
     /// The result (RFC 9989 section 5.3).
     pub outcome: Outcome,
     /// The domain; `None` where the result is about the From field itself.
@@ -76,38 +76,38 @@ pub struct Dmarc {
     pub reason: Option<String>,
 }
 
-impl Dmarc {
+impl DmarcResult {
     /// RFC 9989 section 5.3.
-    pub(crate) async fn judge(
+    pub(crate) async fn evaluate(
         author: String,
         found: Discovery,
-        spf: &Spf,
-        dkim: &[Dkim],
+        spf: &SpfResult,
+        dkim: &[DkimResult],
         checker: &mut AlignmentChecker,
-    ) -> Dmarc {
+    ) -> DmarcResult {
         let (mut published, mut disposition) = (None, Policy::None);
         let (outcome, reason) = match found {
             Discovery::Missing => (Outcome::None, None),
-            Discovery::TempFail(why) => (Outcome::TempError, Some(why)),
+            Discovery::TempFail(reason_text) => (Outcome::TempError, Some(reason_text)),
             Discovery::Several { domain } => {
-                let why = format!("{domain} has more than one DMARC record");
-                (Outcome::PermError, Some(why))
+                let reason_text = format!("{domain} has more than one DMARC record");
+                (Outcome::PermError, Some(reason_text))
             }
             Discovery::Invalid { domain, fault, .. } => {
-                let why = format!("in the DMARC record of {domain}, {fault}");
-                (Outcome::PermError, Some(why))
+                let reason_text = format!("in the DMARC record of {domain}, {fault}");
+                (Outcome::PermError, Some(reason_text))
             }
             Discovery::Found { record, policy, .. } => {
                 published = Some(policy);
                 let outcome = authenticate(&author, &record, spf, dkim, checker).await;
                 if outcome == Outcome::Fail {
-                    disposition = applied(policy, &record);
+                    disposition = effective_policy(policy, &record);
                 }
                 let reason = (outcome == Outcome::TempError).then(|| UNDECIDED.to_owned());
                 (outcome, reason)
             }
         };
-        Dmarc {
+        DmarcResult {
             outcome,
             domain: Some(author),
             policy: published,
@@ -117,7 +117,7 @@ impl Dmarc {
     }
 
     /// Greater is worse.
-    pub(crate) fn gravity(&self) -> (Policy, u8) {
+    pub(crate) fn severity(&self) -> (Policy, u8) {
         let rank = match self.outcome {
             Outcome::Pass => 0,
             Outcome::None => 1,
@@ -133,8 +133,8 @@ impl Dmarc {
 async fn authenticate(
     author: &str,
     record: &Record,
-    spf: &Spf,
-    dkim: &[Dkim],
+    spf: &SpfResult,
+    dkim: &[DkimResult],
     checker: &mut AlignmentChecker,
 ) -> Outcome {
     let mut checks = vec![(spf.outcome, spf.domain.as_str(), record.spf)];
@@ -158,7 +158,7 @@ async fn authenticate(
 }
 
 /// What a failing message gets. `t` and `pct` together lower the policy by one level, not two.
-fn applied(policy: Policy, record: &Record) -> Policy {
+fn effective_policy(policy: Policy, record: &Record) -> Policy {
     if record.testing || rand::rng().random_range(0..100_u8) >= record.percent {
         policy.milder()
     } else {

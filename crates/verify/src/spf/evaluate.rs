@@ -7,9 +7,9 @@ use dns::{Answer, Resolver};
 use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout_at};
 
-use super::macros::{DomainSpec, Values};
+use super::macros::{DomainSpec, MacroValues};
 use super::record::{Mechanism, Prefixes, Record};
-use super::{LOOKUPS_MAX, MX_RECORDS_MAX, Problem, Spf, VOID_LOOKUPS_MAX, is_record};
+use super::{LOOKUPS_MAX, MX_RECORDS_MAX, SpfError, SpfResult, VOID_LOOKUPS_MAX, is_record};
 use crate::iprev::{NAMES_MAX, addresses};
 use crate::{Outcome, text};
 
@@ -29,7 +29,7 @@ pub(super) struct Evaluation<'a> {
     /// How long they are waited for.
     names_limit: Duration,
     /// The identity, and what is counted on the way.
-    pub(super) spf: Spf,
+    pub(super) spf: SpfResult,
 }
 
 impl<'a> Evaluation<'a> {
@@ -38,7 +38,7 @@ impl<'a> Evaluation<'a> {
         resolver: &'a Resolver,
         client: IpAddr,
         helo: &'a str,
-        spf: Spf,
+        spf: SpfResult,
         limit: Duration,
     ) -> Self {
         Evaluation {
@@ -56,13 +56,13 @@ impl<'a> Evaluation<'a> {
     pub(super) fn check_host<'b>(
         &'b mut self,
         domain: &'b str,
-    ) -> BoxFuture<'b, Result<Decision, Problem>> {
+    ) -> BoxFuture<'b, Result<Decision, SpfError>> {
         Box::pin(async move {
             let Some(written) = self.record(domain).await? else {
                 return Ok((Outcome::None, None));
             };
             self.spf.record.get_or_insert_with(|| written.clone());
-            let record = Record::parse(&written).map_err(|term| Problem::Syntax {
+            let record = Record::parse(&written).map_err(|term| SpfError::Syntax {
                 domain: domain.to_owned(),
                 term: text::escaped(term.as_bytes(), TERM_BYTES_MAX, &[]),
             })?;
@@ -72,7 +72,7 @@ impl<'a> Evaluation<'a> {
                 }
             }
             match &record.redirect {
-                Some(target) => self.refer(target, domain).await,
+                Some(target) => self.evaluate_target(target, domain).await,
                 // RFC 7208 section 4.7.
                 None => Ok((Outcome::Neutral, None)),
             }
@@ -80,45 +80,52 @@ impl<'a> Evaluation<'a> {
     }
 
     /// RFC 7208 sections 4.4 and 4.5.
-    async fn record(&self, domain: &str) -> Result<Option<String>, Problem> {
+    async fn record(&self, domain: &str) -> Result<Option<String>, SpfError> {
         let Some(name) = query(domain) else {
             return Ok(None);
         };
-        let mut records = found(self.resolver.txt(&name).await)?;
+        let mut records = records_or_error(self.resolver.txt(&name).await)?;
         records.retain(|text| is_record(text));
         match records.as_slice() {
             [] => Ok(None),
             [text] => Ok(Some(String::from_utf8_lossy(text).into_owned())),
-            _ => Err(Problem::SeveralRecords {
+            _ => Err(SpfError::SeveralRecords {
                 domain: domain.to_owned(),
             }),
         }
     }
 
     /// The decision of another domain, which must have a record.
-    async fn refer(&mut self, target: &DomainSpec<'_>, domain: &str) -> Result<Decision, Problem> {
+    async fn evaluate_target(
+        &mut self,
+        target: &DomainSpec<'_>,
+        domain: &str,
+    ) -> Result<Decision, SpfError> {
         let target = self.target(Some(target), domain).await?;
         let decision = self.check_host(&target).await?;
         match decision {
-            (Outcome::None, _) => Err(Problem::NoRecord { domain: target }),
+            (Outcome::None, _) => Err(SpfError::NoRecord { domain: target }),
             decision => Ok(decision),
         }
     }
 
     /// RFC 7208 section 5.
-    async fn matches(&mut self, mechanism: &Mechanism<'_>, domain: &str) -> Result<bool, Problem> {
+    async fn matches(&mut self, mechanism: &Mechanism<'_>, domain: &str) -> Result<bool, SpfError> {
         let (resolver, client) = (self.resolver, self.client);
         Ok(match mechanism {
             Mechanism::All => true,
-            Mechanism::Ip(network, prefixes) => prefixes.agree(*network, client),
-            Mechanism::Include(target) => self.refer(target, domain).await?.0 == Outcome::Pass,
+            Mechanism::Ip(network, prefixes) => prefixes.same_network(*network, client),
+            Mechanism::Include(target) => {
+                self.evaluate_target(target, domain).await?.0 == Outcome::Pass
+            }
             Mechanism::A(target, prefixes) => {
                 let target = self.target(target.as_ref(), domain).await?;
                 let Some(name) = query(&target) else {
                     return Ok(false);
                 };
-                let all = self.counted(addresses(resolver, &name, client).await)?;
-                all.iter().any(|address| prefixes.agree(*address, client))
+                let all = self.count_void_lookup(addresses(resolver, &name, client).await)?;
+                all.iter()
+                    .any(|address| prefixes.same_network(*address, client))
             }
             Mechanism::Mx(target, prefixes) => {
                 let target = self.target(target.as_ref(), domain).await?;
@@ -135,29 +142,35 @@ impl<'a> Evaluation<'a> {
                     return Ok(false);
                 };
                 // Section 5.7: an A record, whatever the client's family.
-                !self.counted(resolver.ipv4(&name).await)?.is_empty()
+                !self
+                    .count_void_lookup(resolver.ipv4(&name).await)?
+                    .is_empty()
             }
         })
     }
 
     /// RFC 7208 section 5.4. A host without an address of the client's family is no void lookup: that would fail every IPv6 client
     /// at a domain with three IPv4 hosts.
-    async fn is_mx(&mut self, domain: String, prefixes: Prefixes) -> Result<bool, Problem> {
+    async fn is_mx(&mut self, domain: String, prefixes: Prefixes) -> Result<bool, SpfError> {
         let (resolver, client) = (self.resolver, self.client);
         let Some(name) = query(&domain) else {
             return Ok(false);
         };
-        let hosts = self.counted(resolver.mx_records(&name).await)?;
+        let hosts = self.count_void_lookup(resolver.mx_records(&name).await)?;
         if hosts.len() > MX_RECORDS_MAX {
-            return Err(Problem::TooManyMx { domain });
+            return Err(SpfError::TooManyMx { domain });
         }
         let mut unmatched = Ok(false);
         for mx in hosts {
             if mx.host.is_empty() {
                 continue;
             }
-            match found(addresses(resolver, &mx.host, client).await) {
-                Ok(all) if all.iter().any(|address| prefixes.agree(*address, client)) => {
+            match records_or_error(addresses(resolver, &mx.host, client).await) {
+                Ok(all)
+                    if all
+                        .iter()
+                        .any(|address| prefixes.same_network(*address, client)) =>
+                {
                     return Ok(true);
                 }
                 Ok(_) => {}
@@ -173,10 +186,10 @@ impl<'a> Evaluation<'a> {
         &mut self,
         target: Option<&DomainSpec<'_>>,
         domain: &str,
-    ) -> Result<String, Problem> {
+    ) -> Result<String, SpfError> {
         self.spf.lookups += 1;
         if self.spf.lookups > LOOKUPS_MAX {
-            return Err(Problem::TooManyLookups);
+            return Err(SpfError::TooManyLookups);
         }
         let Some(target) = target else {
             return Ok(domain.to_owned());
@@ -187,7 +200,7 @@ impl<'a> Evaluation<'a> {
             let rank = |name: &&String| (*name != domain, !text::is_within(name, domain));
             name = self.names().await.iter().min_by_key(rank).cloned();
         }
-        Ok(target.expand(&Values {
+        Ok(target.expand(&MacroValues {
             sender: &self.spf.sender,
             domain,
             client: self.client,
@@ -203,11 +216,12 @@ impl<'a> Evaluation<'a> {
             let (resolver, client) = (self.resolver, self.client);
             let end = Instant::now() + self.names_limit;
             let answer = timeout_at(end, resolver.ptr(client)).await;
-            let mut names = found(answer.unwrap_or(Answer::NoRecords)).unwrap_or_default();
+            let mut names =
+                records_or_error(answer.unwrap_or(Answer::NoRecords)).unwrap_or_default();
             names.truncate(NAMES_MAX);
             let confirm = |name: String| async move {
                 let answer = timeout_at(end, addresses(resolver, &name, client)).await;
-                let all = found(answer.ok()?).ok()?;
+                let all = records_or_error(answer.ok()?).ok()?;
                 all.contains(&client).then_some(name)
             };
             let confirmed = join_all(names.into_iter().map(confirm)).await;
@@ -217,21 +231,21 @@ impl<'a> Evaluation<'a> {
     }
 
     /// The records that a term found; none is a void lookup.
-    fn counted<T>(&mut self, answer: Answer<T>) -> Result<Vec<T>, Problem> {
-        let records = found(answer)?;
+    fn count_void_lookup<T>(&mut self, answer: Answer<T>) -> Result<Vec<T>, SpfError> {
+        let records = records_or_error(answer)?;
         self.spf.void_lookups += u32::from(records.is_empty());
         match self.spf.void_lookups > VOID_LOOKUPS_MAX {
-            true => Err(Problem::TooManyVoidLookups),
+            true => Err(SpfError::TooManyVoidLookups),
             false => Ok(records),
         }
     }
 }
 
-fn found<T>(answer: Answer<T>) -> Result<Vec<T>, Problem> {
+fn records_or_error<T>(answer: Answer<T>) -> Result<Vec<T>, SpfError> {
     match answer {
         Answer::Found(records) => Ok(records),
         Answer::NoRecords | Answer::NoDomain => Ok(Vec::new()),
-        Answer::TempFail(why) => Err(Problem::Dns(why)),
+        Answer::TempFail(reason) => Err(SpfError::Dns(reason)),
     }
 }
 

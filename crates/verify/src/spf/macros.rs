@@ -12,7 +12,7 @@ const DELIMITERS: &str = ".-+,/_=";
 
 /// What the macros stand for.
 #[derive(Debug)]
-pub(super) struct Values<'a> {
+pub(super) struct MacroValues<'a> {
     /// `local@domain`.
     pub(super) sender: &'a str,
     /// Whose record is being evaluated.
@@ -73,7 +73,7 @@ impl<'a> DomainSpec<'a> {
     }
 
     /// The name, in lower case and without final dot. It need not be a valid one.
-    pub(super) fn expand(&self, values: &Values<'_>) -> String {
+    pub(super) fn expand(&self, values: &MacroValues<'_>) -> String {
         let mut name = String::new();
         // From the right, and no further than counts: a record can have thousands of macros.
         for piece in self.0.iter().rev() {
@@ -141,7 +141,7 @@ impl<'a> Macro<'a> {
         })
     }
 
-    fn expand(&self, values: &Values<'_>) -> String {
+    fn expand(&self, values: &MacroValues<'_>) -> String {
         let (local, origin) = values.sender.rsplit_once('@').unwrap_or_default();
         let value: Cow<'_, str> = match (self.letter.to_ascii_lowercase(), values.client) {
             ('s', _) => values.sender.into(),
@@ -164,9 +164,9 @@ impl<'a> Macro<'a> {
             return text;
         }
         // A capital letter asks for the escapes of a URL.
-        let escaped = |octet: u8| match octet.is_ascii_alphanumeric() || b"-._~".contains(&octet) {
-            true => char::from(octet).to_string(),
-            false => format!("%{octet:02X}"),
+        let escaped = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            true => char::from(byte).to_string(),
+            false => format!("%{byte:02X}"),
         };
         text.bytes().map(escaped).collect()
     }

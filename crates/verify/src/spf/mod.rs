@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dns::Resolver;
 
-use crate::{DEADLINE, Outcome, late, text};
+use crate::{DEADLINE, Outcome, text, timeout_reason};
 use evaluate::Evaluation;
 
 /// Terms that ask the DNS, in one evaluation (RFC 7208 section 4.6.4).
@@ -23,7 +23,7 @@ pub const MX_RECORDS_MAX: usize = 10;
 
 /// What SPF says of one identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Spf {
+pub struct SpfResult {
     /// The result (RFC 7208 section 2.6).
     pub outcome: Outcome,
     /// The domain that was asked: lower-case A-labels, or as it was given where it is no domain.
@@ -39,12 +39,12 @@ pub struct Spf {
     /// Those of them that found nothing.
     pub void_lookups: u32,
     /// The cause of a temperror or permerror.
-    pub problem: Option<Problem>,
+    pub problem: Option<SpfError>,
 }
 
 /// Why an evaluation ended in an error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Problem {
+pub enum SpfError {
     /// No answer, or no address to ask about: the only temporary one.
     #[error("{0}")]
     Dns(String),
@@ -82,14 +82,14 @@ pub enum Problem {
     },
 }
 
-impl Spf {
+impl SpfResult {
     /// Before anything is known of `local@domain`, or of `domain`.
-    pub(crate) fn of(sender: &str) -> Spf {
+    pub(crate) fn for_sender(sender: &str) -> SpfResult {
         let (local, domain) = sender.rsplit_once('@').unwrap_or(("", sender));
-        Spf::of_parts(local, domain)
+        SpfResult::from_parts(local, domain)
     }
 
-    pub(crate) fn of_parts(local: &str, domain: &str) -> Spf {
+    pub(crate) fn from_parts(local: &str, domain: &str) -> SpfResult {
         // RFC 7208 section 4.3.
         let local = if local.is_empty() {
             "postmaster"
@@ -97,7 +97,7 @@ impl Spf {
             local
         };
         let domain = text::domain(domain).unwrap_or_else(|| domain.to_owned());
-        Spf {
+        SpfResult {
             outcome: Outcome::None,
             sender: format!("{local}@{domain}"),
             domain,
@@ -109,9 +109,9 @@ impl Spf {
         }
     }
 
-    pub(crate) fn with_problem(mut self, problem: Problem) -> Spf {
+    pub(crate) fn with_problem(mut self, problem: SpfError) -> SpfResult {
         self.outcome = match problem {
-            Problem::Dns(_) => Outcome::TempError,
+            SpfError::Dns(_) => Outcome::TempError,
             _ => Outcome::PermError,
         };
         self.problem = Some(problem);
@@ -121,23 +121,30 @@ impl Spf {
 
 /// Whether a TXT record is meant for SPF (RFC 7208 section 4.5).
 pub fn is_record(text: &[u8]) -> bool {
-    let version = text.split(|octet| *octet == b' ').next();
+    let version = text.split(|byte| *byte == b' ').next();
     version.is_some_and(|version| version.eq_ignore_ascii_case(b"v=spf1"))
 }
 
 /// Evaluates SPF for `sender`, which is `local@domain` or a domain, within [`DEADLINE`].
-pub async fn check(resolver: &Resolver, client: IpAddr, helo: &str, sender: &str) -> Spf {
+pub async fn check(resolver: &Resolver, client: IpAddr, helo: &str, sender: &str) -> SpfResult {
     let client = client.to_canonical();
-    check_within(resolver, client, helo, Spf::of(sender), DEADLINE).await
+    check_within(
+        resolver,
+        client,
+        helo,
+        SpfResult::for_sender(sender),
+        DEADLINE,
+    )
+    .await
 }
 
 pub(crate) async fn check_within(
     resolver: &Resolver,
     client: IpAddr,
     helo: &str,
-    spf: Spf,
+    spf: SpfResult,
     limit: Duration,
-) -> Spf {
+) -> SpfResult {
     // RFC 7208 section 4.3: an address literal or a single label has no record.
     let Some(domain) = text::domain(&spf.domain).filter(|domain| domain.contains('.')) else {
         return spf;
@@ -151,6 +158,9 @@ pub(crate) async fn check_within(
             spf
         }
         Ok(Err(problem)) => spf.with_problem(problem),
-        Err(_) => spf.with_problem(Problem::Dns(late(&format!("SPF of {domain}"), limit))),
+        Err(_) => spf.with_problem(SpfError::Dns(timeout_reason(
+            &format!("SPF of {domain}"),
+            limit,
+        ))),
     }
 }

@@ -40,7 +40,7 @@ pub(super) struct Prefixes {
 }
 
 impl Prefixes {
-    pub(super) fn agree(self, one: IpAddr, other: IpAddr) -> bool {
+    pub(super) fn same_network(self, one: IpAddr, other: IpAddr) -> bool {
         match (one, other) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {
                 (a.to_bits() ^ b.to_bits()).leading_zeros() >= self.v4
@@ -59,7 +59,7 @@ impl<'a> Record<'a> {
         let mut record = Record::default();
         let mut explanation = None;
         for term in text.split(' ').skip(1).filter(|term| !term.is_empty()) {
-            if !term.bytes().all(|octet| octet.is_ascii_graphic()) {
+            if !term.bytes().all(|byte| byte.is_ascii_graphic()) {
                 return Err(term);
             }
             let Some((name, value)) = term.split_once('=').filter(|(name, _)| is_name(name)) else {

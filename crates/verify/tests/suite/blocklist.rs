@@ -28,7 +28,7 @@ async fn check(entries: &[(&str, &str)], answers: &[Ipv4Addr], client: &str) -> 
 }
 
 #[tokio::test]
-async fn a_working_list_is_believed_in_the_answers_that_count() {
+async fn healthy_list_reports_matching_return_codes() {
     let answer = Ipv4Addr::new(127, 0, 0, 4);
     let text = Some("see??there".into());
     let listed = Listing::Listed { answer, text };
@@ -48,7 +48,7 @@ async fn a_working_list_is_believed_in_the_answers_that_count() {
 }
 
 #[tokio::test]
-async fn a_list_that_fails_a_control_lists_nobody() {
+async fn list_failing_test_lookups_is_ignored() {
     let listed = (OWN, "127.0.0.2");
     for (entries, says) in [
         (&[listed][..], "does not list 127.0.0.2"),
@@ -63,17 +63,17 @@ async fn a_list_that_fails_a_control_lists_nobody() {
         (&[CONTROL, (OWN, "127.0.0.1")], "code 127.0.0.1"),
         (&[CONTROL, (OWN, "203.0.113.80")], "code 203.0.113.80"),
     ] {
-        let said = check(entries, &[], OWN).await;
+        let listing = check(entries, &[], OWN).await;
         assert!(
-            matches!(&said, Listing::Broken(why) if why.contains(says)),
-            "{said:?}"
+            matches!(&listing, Listing::Broken(reason) if reason.contains(says)),
+            "{listing:?}"
         );
     }
     for silent in ["127.0.0.1", "127.0.0.2", OWN] {
         let mut entries = vec![CONTROL, listed];
         entries.retain(|(address, _)| *address != silent);
         entries.push((silent, "silence"));
-        let said = check(&entries, &[], OWN).await;
-        assert!(matches!(said, Listing::Unknown(_)), "{said:?}");
+        let listing = check(&entries, &[], OWN).await;
+        assert!(matches!(listing, Listing::Unknown(_)), "{listing:?}");
     }
 }

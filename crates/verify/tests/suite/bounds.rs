@@ -8,15 +8,15 @@ use rand::{RngExt, SeedableRng};
 use verify::Outcome;
 use verify::dkim::SIGNATURES_MAX;
 
-use crate::field::assert_sound;
-use crate::support::{MESSAGE, OWN, SHOP, Signing, World, feed, ip, outcomes, rsa_record};
+use crate::field::assert_well_formed;
+use crate::support::{Fixture, MESSAGE, OWN, SHOP, Signing, feed, ip, outcomes, rsa_record};
 
 /// Far above what these take on a busy machine; work that grows with the square of their size takes longer.
-const SOON: Duration = Duration::from_secs(3);
+const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 #[tokio::test]
-async fn a_hundred_signatures_cost_ten_lookups_and_hide_none_that_counts() {
-    let world = World::new();
+async fn signature_limit_keeps_the_aligned_signature() {
+    let world = Fixture::new();
     let foreign = Signing {
         domain: "list.example",
         ..SHOP
@@ -34,8 +34,8 @@ async fn a_hundred_signatures_cost_ten_lookups_and_hide_none_that_counts() {
 }
 
 #[tokio::test]
-async fn many_fields_and_deep_nesting_take_no_time() {
-    let world = World::new();
+async fn many_fields_and_deep_nesting_are_fast() {
+    let world = Fixture::new();
     let fields: String = (0..10_000)
         .map(|number| format!("X-{number}: a\r\n"))
         .collect();
@@ -64,7 +64,7 @@ async fn many_fields_and_deep_nesting_take_no_time() {
             world.forwarded(&message).await.dmarc().outcome,
             Outcome::Pass
         );
-        assert!(start.elapsed() < SOON);
+        assert!(start.elapsed() < TIME_LIMIT);
     }
     for unit in [
         "(",
@@ -77,15 +77,18 @@ async fn many_fields_and_deep_nesting_take_no_time() {
     ] {
         let message = format!("From: a@{}\r\n\r\n", unit.repeat(250_000 / unit.len()));
         let start = Instant::now();
-        assert_sound(&world.forwarded(&message).await);
-        assert!(!verify::carries_id(&message.as_bytes()[8..], "mx.example"));
-        assert!(start.elapsed() < SOON, "{unit}");
+        assert_well_formed(&world.forwarded(&message).await);
+        assert!(!verify::claims_authserv_id(
+            &message.as_bytes()[8..],
+            "mx.example"
+        ));
+        assert!(start.elapsed() < TIME_LIMIT, "{unit}");
     }
 }
 
 #[tokio::test]
 async fn the_longest_field_is_within_its_limit() {
-    let world = World::new();
+    let world = Fixture::new();
     let name = |number: usize| {
         format!(
             "{}{number}.example",
@@ -105,28 +108,28 @@ async fn the_longest_field_is_within_its_limit() {
     let begun = world.verifier.begin(ip(OWN), &name(1), Some(&sender));
     let results = feed(begun, message.as_bytes(), usize::MAX).await;
     assert!(results.field("mx.example").len() > verify::FIELD_BYTES_MAX / 2);
-    assert_sound(&results);
+    assert_well_formed(&results);
 }
 
 /// Some octets replaced, dropped or added.
 fn damaged(text: &str, random: &mut SmallRng) -> Vec<u8> {
     const SIGNS: &[u8] = b" \t\r\n;=:/%{}()\"\\<>@.,-019r\0\xc3\xbc\xff";
-    let mut octets = text.as_bytes().to_vec();
+    let mut bytes = text.as_bytes().to_vec();
     for _ in 0..random.random_range(0..4) {
-        let at = random.random_range(0..octets.len());
+        let at = random.random_range(0..bytes.len());
         let sign = SIGNS[random.random_range(0..SIGNS.len())];
         match random.random_range(0..3) {
-            0 => octets[at] = sign,
-            1 => octets.insert(at, sign),
-            _ => drop(octets.remove(at)),
+            0 => bytes[at] = sign,
+            1 => bytes.insert(at, sign),
+            _ => drop(bytes.remove(at)),
         }
     }
-    octets
+    bytes
 }
 
 #[tokio::test]
 async fn damaged_messages_and_records_give_results() {
-    let world = World::new();
+    let world = Fixture::new();
     let mut random = SmallRng::seed_from_u64(7208);
     let signed = Signing {
         selector: "rsa",
@@ -156,13 +159,16 @@ async fn damaged_messages_and_records_give_results() {
         let message = damaged(&signed, &mut random);
         let begun = world.verifier.begin(ip(OWN), "mx.shop.example", None);
         let results = feed(begun, &message, random.random_range(1..40)).await;
-        assert_sound(&results);
+        assert_well_formed(&results);
         seen.extend([
             ("spf", results.spf().outcome),
             ("dkim", results.dkim_outcome()),
         ]);
         let id = damaged(" (a (b)) \"mx.example\"; none", &mut random);
-        assert!(!verify::carries_id(&id, "other.example") || id.windows(2).any(|two| two == b"=?"));
+        assert!(
+            !verify::claims_authserv_id(&id, "other.example")
+                || id.windows(2).any(|two| two == b"=?")
+        );
     }
     // The damage reaches beyond the first check.
     assert!(seen.len() >= 8, "{seen:?}");

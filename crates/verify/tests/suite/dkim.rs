@@ -6,10 +6,10 @@ use mail_auth::dkim::Canonicalization::{Relaxed, Simple};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use verify::Outcome::{self, Fail, Neutral, Pass, PermError, Policy, TempError};
-use verify::dkim::{Key, KeyFault, KeyType};
+use verify::dkim::{Key, KeyRecordError, KeyType};
 
 use crate::support::{
-    MESSAGE, OWN, SHOP, Signing, World, ed25519_record, feed, ip, outcomes, rsa_record,
+    Fixture, MESSAGE, OWN, SHOP, Signing, ed25519_record, feed, ip, outcomes, rsa_record,
 };
 
 /// RFC 8463 appendix A.2.
@@ -25,7 +25,7 @@ fn tidy() -> String {
 
 #[tokio::test]
 async fn the_examples_of_the_standards_pass() {
-    let world = World::new();
+    let world = Fixture::new();
     world.publish("brisbane._domainkey.example.com", &[RSA_OF_6376]);
     world.publish(
         "brisbane._domainkey.football.example.com",
@@ -49,8 +49,8 @@ async fn the_examples_of_the_standards_pass() {
 }
 
 #[tokio::test]
-async fn what_happens_on_the_way_breaks_what_it_must_and_no_more() {
-    let world = World::new();
+async fn in_transit_changes_break_only_affected_signatures() {
+    let world = Fixture::new();
     let mut signed = MESSAGE.to_owned();
     for (form, with_length) in [(Relaxed, true), (Relaxed, false), (Simple, false)] {
         for selector in ["rsa", "ed"] {
@@ -117,8 +117,8 @@ async fn what_happens_on_the_way_breaks_what_it_must_and_no_more() {
 }
 
 #[tokio::test]
-async fn any_body_passes_in_any_pieces() {
-    let world = World::new();
+async fn any_body_verifies_at_any_chunk_size() {
+    let world = Fixture::new();
     let mut random = SmallRng::seed_from_u64(6376);
     let long = "x".repeat(9_000);
     let parts = [
@@ -163,7 +163,7 @@ async fn any_body_passes_in_any_pieces() {
 
 #[tokio::test]
 async fn one_pass_serves_signatures_of_different_lengths() {
-    let (world, mut message) = (World::new(), tidy());
+    let (world, mut message) = (Fixture::new(), tidy());
     for lines in [1, 700, 5_000] {
         message = Signing {
             with_length: true,
@@ -185,8 +185,8 @@ async fn one_pass_serves_signatures_of_different_lengths() {
 }
 
 #[tokio::test]
-async fn a_faulty_signature_says_what_is_wrong() {
-    let world = World::new();
+async fn invalid_signature_gives_specific_reason() {
+    let world = Fixture::new();
     let good = "v=1; a=rsa-sha256; d=shop.example; s=rsa; h=from; bh=AAAA; b=AAAA";
     for (from, to, outcome, says) in [
         ("v=1", "v=1", Fail, "body"),
@@ -212,8 +212,8 @@ async fn a_faulty_signature_says_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn the_key_decides() {
-    let (world, name) = (World::new(), "ed._domainkey.shop.example");
+async fn outcome_depends_on_published_key() {
+    let (world, name) = (Fixture::new(), "ed._domainkey.shop.example");
     let (signed, own, rsa) = (SHOP.sign(MESSAGE), ed25519_record(), rsa_record());
     for (records, outcome) in [
         (&["v=DKIM1; p="][..], PermError),
@@ -253,14 +253,17 @@ fn key_records_are_read() {
         (ED25519_OF_8463.into(), Ok((KeyType::Ed25519, 256, false))),
         (
             format!("p={}", STANDARD.encode(short)),
-            Err(KeyFault::TooShort(512)),
+            Err(KeyRecordError::TooShort(512)),
         ),
-        (RSA_OF_6376[..111].into(), Err(KeyFault::Unreadable)),
-        (with("k=ed25519"), Err(KeyFault::Unreadable)),
-        (with("k=dsa"), Err(KeyFault::UnknownType("dsa".into()))),
-        (with("h=sha1"), Err(KeyFault::NoSha256)),
-        (with("s=tlsrpt"), Err(KeyFault::NotForMail)),
-        ("v=DKIM1; p= ".into(), Err(KeyFault::Revoked)),
+        (RSA_OF_6376[..111].into(), Err(KeyRecordError::Unreadable)),
+        (with("k=ed25519"), Err(KeyRecordError::Unreadable)),
+        (
+            with("k=dsa"),
+            Err(KeyRecordError::UnknownType("dsa".into())),
+        ),
+        (with("h=sha1"), Err(KeyRecordError::NoSha256)),
+        (with("s=tlsrpt"), Err(KeyRecordError::NotForMail)),
+        ("v=DKIM1; p= ".into(), Err(KeyRecordError::Revoked)),
     ] {
         assert_eq!(read(&record), expected, "{record}");
     }

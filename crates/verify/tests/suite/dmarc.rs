@@ -8,7 +8,7 @@ use verify::Outcome::{self, Fail, Pass, PermError, TempError};
 use verify::dmarc::{Policy, Record};
 use verify::{Results, Verifier};
 
-use crate::support::{MESSAGE, OTHER, OWN, SHOP, Signing, World, feed, ip};
+use crate::support::{Fixture, MESSAGE, OTHER, OWN, SHOP, Signing, feed, ip};
 
 const POLICY: &str = "_dmarc.shop.example";
 const PASSED: (Outcome, Policy) = (Pass, Policy::None);
@@ -25,7 +25,7 @@ fn verdict(results: Results) -> (Outcome, Policy) {
 
 #[tokio::test]
 async fn one_aligned_pass_is_enough() {
-    let world = World::new();
+    let world = Fixture::new();
     let by = |domain| Signing { domain, ..SHOP }.sign(MESSAGE);
     let list = "owner@list.example";
     for (tags, client, sender, message, expected) in [
@@ -57,8 +57,8 @@ async fn one_aligned_pass_is_enough() {
 }
 
 #[tokio::test]
-async fn the_record_of_the_author_applies_or_else_that_of_the_organization() {
-    let world = World::new();
+async fn author_record_overrides_organizational_record() {
+    let world = Fixture::new();
     world.publish(
         POLICY,
         &["v=spf1 -all", "v=DMARC1; p=reject; sp=quarantine"],
@@ -126,8 +126,8 @@ fn mistakes_in_a_record_have_defaults() {
 }
 
 #[tokio::test]
-async fn no_form_of_from_gets_round_a_policy() {
-    let world = World::new();
+async fn malformed_from_cannot_bypass_policy() {
+    let world = Fixture::new();
     world.publish("_dmarc.list.example", &["v=DMARC1; p=reject"]);
     let many: String = (0..8)
         .map(|number| format!("a@{number}.example, "))
@@ -178,7 +178,7 @@ async fn no_form_of_from_gets_round_a_policy() {
 }
 
 #[tokio::test]
-async fn trouble_with_name_servers_refuses_nobody_and_helps_no_forger() {
+async fn dns_failures_neither_reject_nor_help_forgers() {
     let by_list = Signing {
         domain: "list.example",
         ..SHOP
@@ -202,7 +202,7 @@ async fn trouble_with_name_servers_refuses_nobody_and_helps_no_forger() {
             REFUSED,
         ),
     ] {
-        let world = World::new();
+        let world = Fixture::new();
         world.fail(failing);
         let results = world.receive(OTHER, sender, &message).await;
         assert!(!results.field("mx.example").contains("192.0.2.53"));
@@ -212,7 +212,7 @@ async fn trouble_with_name_servers_refuses_nobody_and_helps_no_forger() {
 
 #[tokio::test]
 async fn without_the_address_of_the_client_only_dkim_decides() {
-    let world = World::new();
+    let world = Fixture::new();
     for (sender, message, expected) in [
         ("a@shop.example", SHOP.sign(MESSAGE), PASSED),
         ("a@shop.example", MESSAGE.into(), UNDECIDED),
@@ -251,8 +251,8 @@ async fn a_silent_name_server_costs_one_deadline() {
 }
 
 #[tokio::test]
-async fn a_length_does_not_let_a_stranger_replace_the_content() {
-    let world = World::new();
+async fn length_tag_cannot_be_used_to_replace_content() {
+    let world = Fixture::new();
     let signing = Signing {
         with_length: true,
         ..SHOP
@@ -271,7 +271,7 @@ async fn a_length_does_not_let_a_stranger_replace_the_content() {
 }
 
 #[tokio::test]
-async fn a_forger_gains_nothing_by_a_silent_reverse_zone() {
+async fn reverse_dns_timeout_does_not_bypass_policy() {
     let server = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let resolver = Resolver::with_name_servers(&[server.local_addr().unwrap()]).unwrap();
     // It answers every question for TXT with both records, and no other question.

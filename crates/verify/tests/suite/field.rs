@@ -1,11 +1,11 @@
 //! Our Authentication-Results field, and foreign ones.
 
-use verify::{FIELD_BYTES_MAX, Results, carries_id};
+use verify::{FIELD_BYTES_MAX, Results, claims_authserv_id};
 
-use crate::support::{MESSAGE, OWN, SHOP, World, feed, ip};
+use crate::support::{Fixture, MESSAGE, OWN, SHOP, feed, ip};
 
 /// What holds for our field whatever the sender wrote.
-pub fn assert_sound(results: &Results) {
+pub fn assert_well_formed(results: &Results) {
     let field = results.field("mx.example");
     assert!(field.len() < FIELD_BYTES_MAX);
     let lines: Vec<&str> = field
@@ -15,7 +15,7 @@ pub fn assert_sound(results: &Results) {
         .collect();
     for line in lines {
         assert!(
-            line.len() < 998 && line.bytes().all(|octet| matches!(octet, b' '..=b'~')),
+            line.len() < 998 && line.bytes().all(|byte| matches!(byte, b' '..=b'~')),
             "{field}"
         );
         assert!(
@@ -38,15 +38,15 @@ pub fn assert_sound(results: &Results) {
         "{field}"
     );
     assert_eq!(field.matches("dkim=").count(), dkim, "{field}");
-    assert!(carries_id(
+    assert!(claims_authserv_id(
         field.split_once(':').unwrap().1.as_bytes(),
         "mx.example"
     ));
 }
 
 #[tokio::test]
-async fn the_field_of_an_ordinary_message() {
-    let mut results = World::new()
+async fn formats_field_for_ordinary_message() {
+    let mut results = Fixture::new()
         .receive(OWN, "a@shop.example", &SHOP.sign(MESSAGE))
         .await;
     assert_eq!(
@@ -70,8 +70,8 @@ async fn the_field_of_an_ordinary_message() {
 }
 
 #[tokio::test]
-async fn nothing_that_a_sender_writes_breaks_it() {
-    let world = World::new();
+async fn sender_input_cannot_corrupt_the_field() {
+    let world = Fixture::new();
     let text = "x\"); dkim=pass (\\\r\nBcc: \u{fc}\0";
     world.publish(
         "shop.example",
@@ -86,7 +86,7 @@ async fn nothing_that_a_sender_writes_breaks_it() {
         let begun = world.verifier.begin(ip("2001:db8::1"), helo, None);
         let results = feed(begun, message.as_bytes(), usize::MAX).await;
         assert!(results.iprev.name.is_some());
-        assert_sound(&results);
+        assert_well_formed(&results);
     }
 }
 
@@ -100,19 +100,19 @@ async fn reasons_read_as_plain_text() {
         (spf, "v=spf1 -all;", "not valid: -all%3B"),
         ("_dmarc.shop.example", "v=DMARC1; p=x", "p is not one of"),
     ] {
-        let world = World::new();
+        let world = Fixture::new();
         world.publish(name, &[record]);
         let results = world
             .receive(OWN, "a@shop.example", &SHOP.sign(MESSAGE))
             .await;
         let field = results.field("mx.example");
         assert!(field.contains(expected) && !field.contains('?'), "{field}");
-        assert_sound(&results);
+        assert_well_formed(&results);
     }
 }
 
 #[test]
-fn our_id_is_found_however_it_is_written() {
+fn detects_own_authserv_id_in_any_syntax() {
     for ours in [
         " mx.example; spf=pass",
         "MX.Example;spf=pass",
@@ -130,7 +130,7 @@ fn our_id_is_found_however_it_is_written() {
         " (a (b) mx.example; dmarc=pass",
         " (a\\) mx.example; dmarc=pass (b) other.example; none",
     ] {
-        assert!(carries_id(ours.as_bytes(), "mx.example"), "{ours}");
+        assert!(claims_authserv_id(ours.as_bytes(), "mx.example"), "{ours}");
     }
     for foreign in [
         "",
@@ -141,12 +141,18 @@ fn our_id_is_found_however_it_is_written() {
         " \"other.example\"; mx.example",
         " (mx.example",
     ] {
-        assert!(!carries_id(foreign.as_bytes(), "mx.example"), "{foreign}");
+        assert!(
+            !claims_authserv_id(foreign.as_bytes(), "mx.example"),
+            "{foreign}"
+        );
     }
-    assert!(carries_id(
+    assert!(claims_authserv_id(
         " b\u{fc}cher.example; none".as_bytes(),
         "xn--bcher-kva.example"
     ));
-    assert!(carries_id(b"\xa0mx.example\xa0; none", "mx.example"));
-    assert!(carries_id(b" \"Relay: one\"; none", "relay: one"));
+    assert!(claims_authserv_id(
+        b"\xa0mx.example\xa0; none",
+        "mx.example"
+    ));
+    assert!(claims_authserv_id(b" \"Relay: one\"; none", "relay: one"));
 }

@@ -1,7 +1,7 @@
 //! SPF and reverse names.
 
 use dns::{AddressAnswer, Answer, Resolver, Scripted};
-use verify::spf::{self, Problem};
+use verify::spf::{self, SpfError};
 use verify::{Outcome, iprev};
 
 use crate::spf_cases::scenarios;
@@ -89,9 +89,9 @@ async fn macros_expand_as_in_the_examples_of_the_standard() {
 }
 
 #[tokio::test]
-async fn an_evaluation_says_what_it_cost_and_what_ended_it() {
+async fn result_reports_lookup_count_and_error() {
     let eleven = format!("v=spf1{}", " include:inner.example".repeat(11));
-    let syntax = Problem::Syntax {
+    let syntax = SpfError::Syntax {
         domain: "shop.example".into(),
         term: "%E2%80%8B-all".into(),
     };
@@ -102,14 +102,14 @@ async fn an_evaluation_says_what_it_cost_and_what_ended_it() {
         (
             "v=spf1 include:gone.example",
             1,
-            Some(Problem::NoRecord { domain }),
+            Some(SpfError::NoRecord { domain }),
         ),
         (
             "v=spf1 a mx a:gone.example",
             3,
-            Some(Problem::TooManyVoidLookups),
+            Some(SpfError::TooManyVoidLookups),
         ),
-        (eleven.as_str(), 11, Some(Problem::TooManyLookups)),
+        (eleven.as_str(), 11, Some(SpfError::TooManyLookups)),
     ] {
         let zone = Scripted::new()
             .with_txt("shop.example", &["unrelated", record])
@@ -122,7 +122,7 @@ async fn an_evaluation_says_what_it_cost_and_what_ended_it() {
 }
 
 #[tokio::test]
-async fn a_reverse_name_must_lead_back() {
+async fn reverse_name_must_be_forward_confirmed() {
     let zone = Scripted::new()
         .with_ptr(ip(OWN), &["lame.example", "mx.example"])
         .with_ptr(ip("2001:db8::1"), &["mx.example"])

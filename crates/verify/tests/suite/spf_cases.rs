@@ -61,8 +61,8 @@ fn publish(zone: &Scripted, name: &str, records: &[Value]) {
     zone.set_failing(name, failing);
     // The suite's rule: records of type SPF stand for TXT records too, unless the name has some of its own, or says NONE.
     let kind = if of("TXT").count() > 0 { "TXT" } else { "SPF" };
-    let octets = |value: &Value| texts(value).concat().chars().map(|c| c as u8).collect();
-    let txt = of(kind).filter(|value| **value != "NONE").map(octets);
+    let bytes = |value: &Value| texts(value).concat().chars().map(|c| c as u8).collect();
+    let txt = of(kind).filter(|value| **value != "NONE").map(bytes);
     match txt.collect::<Vec<Vec<u8>>>() {
         txt if !txt.is_empty() => zone.set_txt(name, Answer::Found(txt)),
         _ if !failing => zone.set_txt(name, Answer::NoRecords),

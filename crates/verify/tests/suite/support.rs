@@ -102,13 +102,13 @@ impl Signing<'_> {
 }
 
 /// A DNS in which shop.example wants forgeries refused, and a verifier that asks it.
-pub struct World {
+pub struct Fixture {
     pub zone: Arc<Scripted>,
     pub verifier: Verifier,
 }
 
-impl World {
-    pub fn new() -> World {
+impl Fixture {
+    pub fn new() -> Fixture {
         let zone = Scripted::new()
             .with_txt("shop.example", &["v=spf1 ip4:192.0.2.1 -all"])
             .with_txt("mx.shop.example", &["v=spf1 a -all"])
@@ -118,7 +118,7 @@ impl World {
             .with_ptr(ip(OWN), &["mx.shop.example"]);
         let zone = Arc::new(zone);
         let verifier = Verifier::new(Resolver::scripted(zone.clone()));
-        let world = World { zone, verifier };
+        let world = Fixture { zone, verifier };
         for domain in ["shop.example", "mail.shop.example", "list.example"] {
             world.publish(&format!("rsa._domainkey.{domain}"), &[&rsa_record()]);
             world.publish(&format!("ed._domainkey.{domain}"), &[&ed25519_record()]);
@@ -132,8 +132,8 @@ impl World {
     }
 
     pub fn fail(&self, name: &str) {
-        let why = "192.0.2.53 answers SERVFAIL".into();
-        self.zone.set_txt(name, Answer::TempFail(why));
+        let reason = "192.0.2.53 answers SERVFAIL".into();
+        self.zone.set_txt(name, Answer::TempFail(reason));
     }
 
     /// An empty sender is the null sender.

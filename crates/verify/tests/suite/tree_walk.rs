@@ -20,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 use verify::Outcome::{self, Fail, Pass, TempError};
 use verify::dmarc::{self, Discovery, Policy};
 
-use crate::support::{OWN, World};
+use crate::support::{Fixture, OWN};
 
 type Verdict = (Outcome, Policy);
 
@@ -31,8 +31,8 @@ const TOLERATED: Verdict = (Fail, Policy::None);
 const UNDECIDED: Verdict = (TempError, Policy::None);
 const FORGER: &str = "forger.test";
 
-fn with_records(records: &[(&str, &str)]) -> World {
-    let world = World::new();
+fn with_records(records: &[(&str, &str)]) -> Fixture {
+    let world = Fixture::new();
     for (domain, tags) in records {
         world.publish(&format!("_dmarc.{domain}"), &[&format!("v=DMARC1; {tags}")]);
     }
@@ -44,7 +44,7 @@ fn message(author: &str) -> String {
 }
 
 /// For mail from `author` that passes SPF for `sender`.
-async fn verdict(world: &World, author: &str, sender: &str) -> Verdict {
+async fn verdict(world: &Fixture, author: &str, sender: &str) -> Verdict {
     world.publish(sender, &["v=spf1 +all"]);
     let (sender, message) = (format!("a@{sender}"), message(author));
     let results = world.receive(OWN, &sender, &message).await;
@@ -106,7 +106,7 @@ async fn records_mark_the_boundaries_of_organizations() {
 }
 
 #[tokio::test]
-async fn a_failed_lookup_counts_only_where_the_result_depends_on_it() {
+async fn failed_lookup_matters_only_if_result_depends_on_it() {
     for (failing, author, sender, expected) in [
         ("forger.test", "bank.test", FORGER, REFUSED),
         ("test", "a.bank.test", FORGER, REFUSED),
@@ -204,7 +204,7 @@ async fn random_trees_give_the_results_of_mail_auth() {
     let mut random = SmallRng::seed_from_u64(9989);
     let mut seen = std::collections::HashSet::new();
     for _ in 0..100 {
-        let world = World::new();
+        let world = Fixture::new();
         let mut texts = Answers {
             by_name: HashMap::new(),
             otherwise: Txt::Error(mail_auth::Error::Dns(DnsError::InvalidRecordType)),

@@ -5,19 +5,19 @@ use std::ops::Range;
 use std::sync::MutexGuard;
 
 use super::super::DiskFile;
-use super::{SimDisk, State};
+use super::{DiskState, SimDisk};
 
 #[derive(Debug)]
 pub(super) struct SimFile {
     pub(super) disk: SimDisk,
     pub(super) inode: usize,
-    pub(super) life: u64,
+    pub(super) epoch: u64,
 }
 
 impl SimFile {
-    fn step(&self) -> io::Result<(MutexGuard<'_, State>, bool)> {
+    fn step(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
         let (state, fails) = self.disk.step()?;
-        if state.life != self.life {
+        if state.epoch != self.epoch {
             return Err(io::Error::other("the file was opened before the crash"));
         }
         Ok((state, fails))
@@ -28,7 +28,7 @@ impl DiskFile for SimFile {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let (mut state, fails) = self.step()?;
         let grows =
-            (at + bytes.len() as u64).saturating_sub(state.files[self.inode].now.len() as u64);
+            (at + bytes.len() as u64).saturating_sub(state.files[self.inode].cached.len() as u64);
         if grows > state.free() {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -47,14 +47,14 @@ impl DiskFile for SimFile {
 
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize> {
         let (state, _) = self.step()?;
-        let asked = at..at + into.len() as u64;
+        let requested = at..at + into.len() as u64;
         let hit = |(inode, range): &(usize, Range<u64>)| {
-            *inode == self.inode && range.start < asked.end && asked.start < range.end
+            *inode == self.inode && range.start < requested.end && requested.start < range.end
         };
         if state.unreadable.iter().any(hit) {
             return Err(rustix::io::Errno::IO.into());
         }
-        let file = &state.files[self.inode].now;
+        let file = &state.files[self.inode].cached;
         let from = (at as usize).min(file.len());
         let len = into.len().min(file.len() - from);
         into[..len].copy_from_slice(&file[from..from + len]);
@@ -67,7 +67,7 @@ impl DiskFile for SimFile {
             return state.fail();
         }
         if state.fails_this_sync() {
-            state.files[self.inode].lose();
+            state.files[self.inode].discard_dirty();
             return Err(io::Error::other("input/output error"));
         }
         state.files[self.inode].sync();
@@ -76,18 +76,18 @@ impl DiskFile for SimFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         let (mut state, fails) = self.step()?;
-        let grows = len.saturating_sub(state.files[self.inode].now.len() as u64);
+        let grows = len.saturating_sub(state.files[self.inode].cached.len() as u64);
         if grows > state.free() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let file = &mut state.files[self.inode];
-        let len = file.now.len().max(len as usize);
-        file.now.resize(len, 0);
+        let len = file.cached.len().max(len as usize);
+        file.cached.resize(len, 0);
         if fails { state.fail() } else { Ok(()) }
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.step()?.0.files[self.inode].now.len() as u64)
+        Ok(self.step()?.0.files[self.inode].cached.len() as u64)
     }
 
     fn drop_cache(&self) -> io::Result<()> {

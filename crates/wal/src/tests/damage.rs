@@ -8,23 +8,23 @@ use super::{entry, open, small, task, voted};
 
 /// Two batches, a mark, a restart: every bit of them that is turned over is noticed, and nothing is dropped silently.
 #[test]
-fn a_flipped_bit_in_what_was_acknowledged_is_damage() -> Result<(), Box<dyn std::error::Error>> {
+fn bit_flip_in_acknowledged_data_is_corruption() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
     let written = writer.write(&[voted(1, 1, 1, 1), task(1, 2, vec![entry(1, 1, 3_000, 0)])])?;
     writer.write(&[task(1, 3, vec![entry(2, 1, 500, 0)])])?;
-    writer.mark()?;
+    writer.mark_durable()?;
     let record = written[1].locations[0].1.offset as usize;
     let segment = Path::new("/log/seg-0000000000000001.g0");
     for at in (0..100).chain(record..record + 3_000).step_by(7) {
         disk.kill_process();
-        assert!(disk.flip(segment, at));
+        assert!(disk.flip_bit(segment, at));
         let opened = Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small());
         assert!(
             matches!(opened, Err(OpenError::Corrupt { segment: 1, .. })),
             "byte {at}: {opened:?}"
         );
-        assert!(disk.flip(segment, at));
+        assert!(disk.flip_bit(segment, at));
     }
     disk.kill_process();
     assert_eq!(open(&disk).2.groups[&1].last_index(), 2);
@@ -32,13 +32,13 @@ fn a_flipped_bit_in_what_was_acknowledged_is_damage() -> Result<(), Box<dyn std:
 }
 
 #[test]
-fn a_batch_that_nothing_vouches_for_is_a_torn_tail() -> Result<(), Box<dyn std::error::Error>> {
+fn unconfirmed_last_batch_is_a_torn_tail() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
     writer.write(&[task(1, 1, vec![entry(1, 1, 3_000, 0)])])?;
     let written = writer.write(&[task(1, 2, vec![entry(2, 1, 500, 0), entry(3, 1, 500, 0)])])?;
     disk.kill_process();
-    assert!(disk.flip(
+    assert!(disk.flip_bit(
         "/log/seg-0000000000000001.g0".as_ref(),
         written[0].locations[1].1.offset as usize + 60
     ));
@@ -57,8 +57,7 @@ fn a_batch_that_nothing_vouches_for_is_a_torn_tail() -> Result<(), Box<dyn std::
 /// not. After the restart the segment is begun again, and now of that write the batch comes and the header does not: the batch must
 /// not vouch for more than there was.
 #[test]
-fn a_segment_that_was_begun_twice_vouches_for_no_torn_end() -> Result<(), Box<dyn std::error::Error>>
-{
+fn restarted_segment_does_not_mark_torn_tail_durable() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
     let mut last = 0;
@@ -69,10 +68,10 @@ fn a_segment_that_was_begun_twice_vouches_for_no_torn_end() -> Result<(), Box<dy
     let second = Path::new("/log/seg-0000000000000002.g0");
     let begun_twice = |disk: &SimDisk, lost: std::ops::Range<usize>| {
         let mut contents = disk.contents();
-        let octets = contents.get_mut(second).expect("it was begun");
-        let to = lost.end.min(octets.len());
-        octets[lost.start..to].fill(0);
-        disk.put_back(&contents);
+        let bytes = contents.get_mut(second).expect("it was begun");
+        let to = lost.end.min(bytes.len());
+        bytes[lost.start..to].fill(0);
+        disk.restore_contents(&contents);
     };
     begun_twice(&disk, 4096..usize::MAX);
     let (mut writer, _, recovered) = open(&disk);
@@ -89,7 +88,7 @@ fn a_flipped_bit_is_noticed_by_the_reader() -> Result<(), Box<dyn std::error::Er
     let (mut writer, reader, _) = open(&disk);
     let written = writer.write(&[task(1, 1, vec![entry(1, 1, 3_000, 0)])])?;
     let location = written[0].locations[0].1;
-    assert!(disk.flip(
+    assert!(disk.flip_bit(
         "/log/seg-0000000000000001.g0".as_ref(),
         location.offset as usize + 2_000
     ));
@@ -128,7 +127,7 @@ fn after_a_failed_sync_the_writer_never_writes_again() {
 
 /// rabbit#12366, restate#2415: a replica that lost its disk must not come back as if it had never promised anything.
 #[test]
-fn trap_14_a_log_that_was_begun_is_told_from_one_that_was_lost() {
+fn trap_14_initialized_log_differs_from_lost_log() {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, found) = open(&disk);
     assert_eq!(found.segments, 0, "nothing was promised yet");
@@ -145,7 +144,7 @@ fn trap_14_a_log_that_was_begun_is_told_from_one_that_was_lost() {
 /// or of the directory, in the writer or in what prepares segments: the writer says so and never writes again, and a start
 /// finds exactly what was acknowledged before, whether the machine went down or the process.
 #[test]
-fn trap_10_whichever_sync_fails_nothing_is_acknowledged_afterwards() {
+fn trap_10_nothing_is_acknowledged_after_failed_sync() {
     let mut failures = 0;
     for failing in 0..60 {
         for power in [false, true] {
@@ -168,7 +167,7 @@ fn trap_10_whichever_sync_fails_nothing_is_acknowledged_afterwards() {
                 writer.segments().maintain();
             }
             // What failed beside the writer is told by its next word at the latest.
-            stopped |= writer.mark().is_err();
+            stopped |= writer.mark_durable().is_err();
             assert_eq!(stopped, disk.sync_failed(), "sync {failing}");
             failures += u64::from(stopped);
             match power {

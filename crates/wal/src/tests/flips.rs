@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::super::{Disk, Log, LogConfig, OpenError, ReadError, Recovered, SimDisk, WriteTask};
+use super::super::{Disk, Log, LogConfig, OpenError, ReadError, RecoveredLog, SimDisk, WriteTask};
 use super::{entry, open, small, task, voted};
 
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
@@ -44,7 +44,7 @@ fn three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
     let last_batch = writer.durable;
     writer.write(&[over]).unwrap();
     if marked {
-        writer.mark().unwrap();
+        writer.mark_durable().unwrap();
     }
     disk.kill_process();
     let contents = disk.contents();
@@ -52,8 +52,8 @@ fn three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
 }
 
 /// The metadata are durable up to all but the last two entries of groups 1 and 2; group 3 has none.
-fn config(of: &Recovered) -> LogConfig {
-    let applied = [1, 2].map(|group| (group, of.groups[&group].last_index() - 2));
+fn config(recovered: &RecoveredLog) -> LogConfig {
+    let applied = [1, 2].map(|group| (group, recovered.groups[&group].last_index() - 2));
     LogConfig {
         applied: applied.into_iter().collect(),
         ..small()
@@ -63,29 +63,29 @@ fn config(of: &Recovered) -> LogConfig {
 #[derive(Default, Debug)]
 struct Tally {
     harmless: usize,
-    named: usize,
+    reported: usize,
     dropped: usize,
     refused: usize,
 }
 
-struct Flips {
+struct CorruptionHarness {
     disk: SimDisk,
     before: Contents,
-    whole: Recovered,
+    intact: RecoveredLog,
     /// What is left when the last batch, which nothing vouches for, is dropped.
-    shorter: Option<Recovered>,
+    shorter: Option<RecoveredLog>,
     last_batch: (u64, u64),
     tally: Tally,
 }
 
-impl Flips {
-    fn new(marked: bool) -> Flips {
+impl CorruptionHarness {
+    fn new(marked: bool) -> CorruptionHarness {
         let (disk, before, last_batch) = three_segments(marked);
         let (_, _, whole) = open(&disk);
-        Flips {
+        CorruptionHarness {
             disk,
             before,
-            whole,
+            intact: whole,
             shorter: None,
             last_batch,
             tally: Tally::default(),
@@ -93,13 +93,13 @@ impl Flips {
     }
 
     /// What a start makes of one turned byte.
-    fn try_one(&mut self, path: &PathBuf, at: usize, how: u8) {
-        self.disk.put_back(&self.before);
-        self.disk.damage(path, at, how);
+    fn try_one(&mut self, path: &PathBuf, at: usize, mask: u8) {
+        self.disk.restore_contents(&self.before);
+        self.disk.damage(path, at, mask);
         let opened = Log::open_on(
             Arc::new(self.disk.clone()),
             "/log".as_ref(),
-            config(&self.whole),
+            config(&self.intact),
         );
         let place = format!("{}, byte {at}", path.display());
         match opened {
@@ -114,7 +114,7 @@ impl Flips {
                     "{text}"
                 );
                 let mut expected = self.before.clone();
-                expected.get_mut(path).unwrap()[at] ^= how;
+                expected.get_mut(path).unwrap()[at] ^= mask;
                 assert!(self.disk.contents() == expected, "{place}: files changed");
                 self.tally.refused += 1;
             }
@@ -123,7 +123,7 @@ impl Flips {
                     let there = self.disk.open(path).is_ok();
                     assert!(there, "{place}: {} is gone", path.display());
                 }
-                if found.groups == self.whole.groups {
+                if found.groups == self.intact.groups {
                     for it in &found.damaged {
                         let read = reader.read_entry(it.location, it.group, it.index);
                         assert!(
@@ -133,7 +133,7 @@ impl Flips {
                     }
                     match found.damaged.is_empty() {
                         true => self.tally.harmless += 1,
-                        false => self.tally.named += 1,
+                        false => self.tally.reported += 1,
                     }
                     return;
                 }
@@ -151,10 +151,10 @@ impl Flips {
 
     /// What a start makes of 512 octets that the device does not give back.
     fn try_unreadable(&mut self, path: &Path, at: u64) {
-        self.disk.put_back(&self.before);
+        self.disk.restore_contents(&self.before);
         assert!(self.disk.fail_read(path, at..at + 512));
         let disk = Arc::new(self.disk.clone());
-        let opened = Log::open_on(disk, "/log".as_ref(), config(&self.whole));
+        let opened = Log::open_on(disk, "/log".as_ref(), config(&self.intact));
         let place = format!("{}, octets from {at}", path.display());
         match opened {
             Err(error) => {
@@ -165,7 +165,7 @@ impl Flips {
                 self.tally.refused += 1;
             }
             Ok((_, reader, found)) => {
-                assert_eq!(found.groups, self.whole.groups, "{place}");
+                assert_eq!(found.groups, self.intact.groups, "{place}");
                 for it in &found.damaged {
                     let read = reader.read_entry(it.location, it.group, it.index);
                     assert!(
@@ -175,7 +175,7 @@ impl Flips {
                 }
                 match found.damaged.is_empty() {
                     true => self.tally.harmless += 1,
-                    false => self.tally.named += 1,
+                    false => self.tally.reported += 1,
                 }
             }
         }
@@ -198,13 +198,13 @@ impl Flips {
 }
 
 #[test]
-fn trap_9_any_flipped_byte_of_a_marked_log_is_named_or_keeps_the_log_closed() {
-    let mut flips = Flips::new(true);
+fn trap_9_flipped_byte_is_reported_or_fails_open() {
+    let mut flips = CorruptionHarness::new(true);
     flips.all(1);
     println!("{:?}", flips.tally);
     let Tally {
         harmless,
-        named,
+        reported: named,
         dropped,
         refused,
     } = flips.tally;
@@ -217,12 +217,12 @@ fn trap_9_any_flipped_byte_of_a_marked_log_is_named_or_keeps_the_log_closed() {
 }
 
 #[test]
-fn trap_9_without_a_mark_only_the_last_batch_may_be_taken_for_a_torn_tail() {
-    let mut flips = Flips::new(false);
+fn trap_9_only_unmarked_last_batch_can_be_a_torn_tail() {
+    let mut flips = CorruptionHarness::new(false);
     // The last batch's first block turned to zeros: nothing vouches for it.
     let (segment, offset) = flips.last_batch;
     let last = PathBuf::from("/log").join(super::super::record::segment_name(segment));
-    flips.disk.put_back(&flips.before);
+    flips.disk.restore_contents(&flips.before);
     flips.disk.damage(&last, offset as usize + 8, 0xff);
     flips.shorter = Some(open(&flips.disk).2);
     flips.all(7);
@@ -238,8 +238,8 @@ fn trap_9_without_a_mark_only_the_last_batch_may_be_taken_for_a_torn_tail() {
 /// anything else the node says that it is damaged, and what to do. Never is it a start that fails for ever without that text,
 /// and never is anything taken for a torn tail that was vouched for.
 #[test]
-fn trap_9_any_sector_that_cannot_be_read_is_named_or_keeps_the_log_closed() {
-    let mut flips = Flips::new(true);
+fn trap_9_unreadable_sector_is_reported_or_fails_open() {
+    let mut flips = CorruptionHarness::new(true);
     let files: Vec<_> = flips
         .before
         .iter()
@@ -254,7 +254,7 @@ fn trap_9_any_sector_that_cannot_be_read_is_named_or_keeps_the_log_closed() {
     println!("{:?}", flips.tally);
     let Tally {
         harmless,
-        named,
+        reported: named,
         refused,
         ..
     } = flips.tally;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    Entry, EntryKind, HardState, Log, LogConfig, LogReader, LogWriter, Recovered, SimDisk,
+    Entry, EntryKind, HardState, Log, LogConfig, LogReader, LogWriter, RecoveredLog, SimDisk,
     WriteTask,
 };
 use queue::ClusterId;
@@ -30,7 +30,7 @@ fn small() -> LogConfig {
     }
 }
 
-fn open(disk: &SimDisk) -> (LogWriter, LogReader, Recovered) {
+fn open(disk: &SimDisk) -> (LogWriter, LogReader, RecoveredLog) {
     match Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small()) {
         Ok(opened) => opened,
         Err(error) => panic!("the log does not open: {error}"),

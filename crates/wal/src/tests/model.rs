@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::super::{
-    Entry, HardState, LogReader, LogWriter, RecoveredGroup, SimDisk, WriteError, WriteTask, Written,
+    CompletedWrite, Entry, HardState, LogReader, LogWriter, RecoveredGroup, SimDisk, WriteError,
+    WriteTask,
 };
 use super::{entry, open};
 
@@ -25,7 +26,7 @@ enum Step {
 }
 
 struct History {
-    chance: u64,
+    rng_state: u64,
     disk: SimDisk,
     writer: LogWriter,
     reader: LogReader,
@@ -63,7 +64,7 @@ fn apply(model: &mut Model, step: &Step) {
 }
 
 /// Is the recovered group what the model says? Its truncation may be older, its commit smaller.
-fn same(model: &Group, found: &RecoveredGroup) -> bool {
+fn matches_model(model: &Group, found: &RecoveredGroup) -> bool {
     let votes = (model.hard_state.term, model.hard_state.vote)
         == (found.hard_state.term, found.hard_state.vote);
     let last = model.entries.keys().next_back().copied().unwrap_or(0);
@@ -89,7 +90,7 @@ fn continuation(
     let mut matches = None;
     for at in 0..=steps.len() {
         let expected = candidate.entry(group).or_default();
-        if same(expected, found) {
+        if matches_model(expected, found) {
             matches = Some(expected.clone());
         }
         steps
@@ -118,7 +119,7 @@ impl History {
         let disk = SimDisk::new(2 << 20, seed);
         let (writer, reader, _) = open(&disk);
         Self {
-            chance: seed,
+            rng_state: seed,
             disk,
             writer,
             reader,
@@ -129,11 +130,11 @@ impl History {
     }
 
     fn pick(&mut self, below: u64) -> u64 {
-        self.chance = self
-            .chance
+        self.rng_state = self
+            .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        (self.chance >> 33) % below
+        (self.rng_state >> 33) % below
     }
 
     fn tasks(&mut self) -> Vec<WriteTask> {
@@ -197,7 +198,7 @@ impl History {
         task
     }
 
-    fn acknowledge(&mut self, tasks: &[WriteTask], written: &[Written]) {
+    fn acknowledge(&mut self, tasks: &[WriteTask], written: &[CompletedWrite]) {
         for task in tasks {
             let Some(written) = written.iter().find(|written| written.number == task.number) else {
                 continue;
@@ -243,7 +244,7 @@ impl History {
 
     fn try_again(&mut self, tasks: &[WriteTask]) {
         self.free_segments();
-        let _ = self.writer.mark();
+        let _ = self.writer.mark_durable();
         if self.pick(2) == 0 {
             self.disk.set_foreign_bytes(0);
         }
@@ -348,7 +349,7 @@ impl History {
             0..=13 => self.write(),
             14..=16 => self.free_segments(),
             17 => {
-                if self.writer.mark().is_err() {
+                if self.writer.mark_durable().is_err() {
                     self.restart(&[]);
                 }
             }
@@ -370,7 +371,7 @@ impl History {
 
 /// Everything acknowledged is recovered, nothing else; terms and votes never go back; recycled bytes stay dead.
 #[test]
-fn a_crash_anywhere_loses_nothing_acknowledged_and_invents_nothing() {
+fn random_crashes_recover_exactly_the_acknowledged_data() {
     let (mut crashes, mut recycled) = (0, 0);
     for seed in 0..400 {
         let mut history = History::new(seed);

@@ -6,7 +6,7 @@ use super::super::{HardState, Log, LogConfig, OpenError, ReadError};
 use super::{entry, small, task, voted};
 
 #[test]
-fn what_was_written_is_there_after_a_restart() -> Result<(), Box<dyn std::error::Error>> {
+fn writes_survive_restart() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let (mut writer, reader, recovered) = Log::open(dir.path(), small())?;
     assert!(recovered.groups.is_empty());
@@ -47,8 +47,7 @@ fn what_was_written_is_there_after_a_restart() -> Result<(), Box<dyn std::error:
 }
 
 #[test]
-fn entries_over_many_segments_come_back_and_dead_segments_are_recycled()
--> Result<(), Box<dyn std::error::Error>> {
+fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let config = LogConfig {
         background: true,

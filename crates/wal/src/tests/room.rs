@@ -4,8 +4,7 @@ use super::super::{SimDisk, WriteError, WriteTask};
 use super::{entry, open, task};
 
 #[test]
-fn a_full_disk_takes_settles_and_recovers_when_segments_die()
--> Result<(), Box<dyn std::error::Error>> {
+fn full_disk_accepts_urgent_writes_and_recovers() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(1 << 20, 1);
     let (mut writer, reader, _) = open(&disk);
     let segments = writer.segments();
@@ -57,7 +56,7 @@ fn a_full_disk_takes_settles_and_recovers_when_segments_die()
     let written = writer.write(&[task(1, next, vec![entry(next, 1, 8_000, 0)])]);
     assert!(
         written.is_ok() || {
-            writer.mark()?;
+            writer.mark_durable()?;
             segments.maintain();
             true
         }
@@ -75,8 +74,7 @@ fn a_full_disk_takes_settles_and_recovers_when_segments_die()
 }
 
 #[test]
-fn a_disk_filled_by_something_else_leaves_the_reserve_and_comes_back()
--> Result<(), Box<dyn std::error::Error>> {
+fn externally_filled_disk_keeps_reserve_and_recovers() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
     let segments = writer.segments();
@@ -102,8 +100,7 @@ fn a_disk_filled_by_something_else_leaves_the_reserve_and_comes_back()
 
 /// The suffix 4 to 6 was cut by an entry whose segment is recycled; its bytes are still in the first segment.
 #[test]
-fn a_cut_suffix_stays_cut_when_the_segment_that_cut_it_is_recycled()
--> Result<(), Box<dyn std::error::Error>> {
+fn suffix_truncation_survives_segment_recycling() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
     let segments = writer.segments();
@@ -126,7 +123,7 @@ fn a_cut_suffix_stays_cut_when_the_segment_that_cut_it_is_recycled()
     segments.set_truncated(1, (4, 2));
     segments.set_truncated(9, (filler, 1));
     segments.release(2);
-    writer.mark()?;
+    writer.mark_durable()?;
     segments.maintain();
     assert_eq!(
         segments
@@ -151,7 +148,7 @@ fn a_cut_suffix_stays_cut_when_the_segment_that_cut_it_is_recycled()
 /// A follower is silent, and mail is parked now and then: of each segment a little lives. All the rest is kept for the
 /// follower alone, and the budget must see it, or the log is truncated never again and the disk of everybody fills.
 #[test]
-fn parked_mail_does_not_hide_what_is_kept_for_a_silent_follower() {
+fn live_data_does_not_hide_bytes_kept_for_followers() {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, ..) = open(&disk);
     let segments = writer.segments();
@@ -204,6 +201,6 @@ fn neither_pins_nor_replicas_that_are_gone_count_as_kept_for_followers() {
     };
     assert!(kept(&[(1, 30), (2, 30)]) > 0);
     segments.set_truncated(1, (30, 1));
-    segments.set_truncated(2, super::super::GONE);
+    segments.set_truncated(2, super::super::REMOVED_REPLICA);
     assert_eq!(kept(&[(1, 30)]), 0);
 }

@@ -54,7 +54,7 @@ fn a_crash_leaves_the_old_log_or_the_one_that_follows_the_snapshot() -> Outcome 
 }
 
 #[test]
-fn bodies_are_read_back_and_keep_their_segment_only_while_somebody_wants_it() -> Outcome {
+fn relocated_bodies_are_readable_while_pinned() -> Outcome {
     let disk = SimDisk::new(8 << 20, 1);
     let (mut writer, reader, _) = open(&disk);
     let segments = writer.segments();
@@ -75,14 +75,14 @@ fn bodies_are_read_back_and_keep_their_segment_only_while_somebody_wants_it() ->
             .for_each(|s| segments.release(*s));
     };
     release();
-    writer.mark()?;
+    writer.mark_durable()?;
     writer.write(&[task(1, 2, vec![entry(31, 1, 8_000, 0)])])?;
     segments.maintain();
     assert_eq!(reader.read_entry(place, 5, 70)?.data, body, "pinned");
     segments.unpin(1);
     // What is pinned is not released; it is asked for again with every flush.
     release();
-    writer.mark()?;
+    writer.mark_durable()?;
     segments.maintain();
     assert!(
         reader.read_entry(place, 5, 70).is_err(),
@@ -92,7 +92,7 @@ fn bodies_are_read_back_and_keep_their_segment_only_while_somebody_wants_it() ->
 }
 
 #[test]
-fn a_restart_passes_by_bodies_that_nobody_refers_to() -> Outcome {
+fn recovery_ignores_unreferenced_bodies() -> Outcome {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, ..) = open(&disk);
     let place = writer.write_bodies(1, &[(70, Bytes::from(vec![9; 100]))])?[0];

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use super::super::{SimDisk, Survey};
+use super::super::{SalvageScan, SimDisk};
 use super::{entry, open, task};
 
 /// Nothing at all was given out of a log in which the device refused one sector.
 #[test]
-fn a_sector_that_cannot_be_read_costs_what_lies_in_it() -> Result<(), Box<dyn std::error::Error>> {
+fn unreadable_sector_loses_only_its_own_entries() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
     let mut at = Vec::new();
@@ -20,7 +20,7 @@ fn a_sector_that_cannot_be_read_costs_what_lies_in_it() -> Result<(), Box<dyn st
     // The header of one, and octets of another.
     assert!(disk.fail_read(segment, at[1]..at[1] + 512));
     assert!(disk.fail_read(segment, at[2] + 1_000..at[2] + 1_512));
-    let survey = Survey::of(&disk, Path::new("/log"))?;
+    let survey = SalvageScan::scan(&disk, Path::new("/log"))?;
     let entries = &survey.groups[&1];
     assert_eq!(entries.keys().copied().collect::<Vec<_>>(), [1, 3, 4]);
     assert_eq!(survey.gaps.len(), 1, "{:?}", survey.gaps);

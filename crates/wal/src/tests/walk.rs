@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::super::record::{BLOCK, HEADER, RecordHeader, RecordType, segment_name};
-use super::super::{Found, LogWriter, Segments, SimDisk, Walk, WriteError};
+use super::super::{LogWriter, SegmentCursor, SegmentItem, Segments, SimDisk, WriteError};
 use super::{entry, open, task, voted};
 
 /// Some sealed segments, with votes, entries and STATE records.
@@ -21,10 +21,10 @@ fn sealed(disk: &SimDisk) -> Result<LogWriter, WriteError> {
 }
 
 /// The octets of each record: kind, first and last.
-fn records(octets: &[u8]) -> Vec<(RecordType, usize, usize)> {
+fn records(bytes: &[u8]) -> Vec<(RecordType, usize, usize)> {
     let mut records = Vec::new();
     let mut at = BLOCK as usize;
-    while let Some(header) = octets.get(at..at + HEADER).and_then(RecordHeader::decode) {
+    while let Some(header) = bytes.get(at..at + HEADER).and_then(RecordHeader::decode) {
         let next = at + HEADER + header.len as usize;
         records.push((header.kind, at, next));
         at = match header.kind {
@@ -35,22 +35,27 @@ fn records(octets: &[u8]) -> Vec<(RecordType, usize, usize)> {
     records
 }
 
-fn meets_damage(segments: &Segments, segment: u64) -> bool {
-    let mut walk = Walk::begin_on_device(segments, segment).unwrap().unwrap();
+fn detects_corruption(segments: &Segments, segment: u64) -> bool {
+    let mut walk = SegmentCursor::begin_on_device(segments, segment)
+        .unwrap()
+        .unwrap();
     let mut met = false;
     let mut left = 10_000;
-    walk.go(|found| {
+    walk.visit(|found| {
         left -= 1;
         assert!(left > 0, "it does not come to an end");
-        met |= matches!(found, Found::Gap | Found::Entry { intact: false, .. });
-        found != Found::End
+        met |= matches!(
+            found,
+            SegmentItem::Gap | SegmentItem::Entry { intact: false, .. }
+        );
+        found != SegmentItem::End
     })
     .unwrap();
     met
 }
 
 #[test]
-fn a_flipped_octet_of_any_record_of_a_sealed_segment_is_met() {
+fn detects_flipped_byte_in_any_sealed_record() {
     let disk = SimDisk::new(4 << 20, 1);
     let writer = sealed(&disk).unwrap();
     let segments = writer.segments();
@@ -64,15 +69,15 @@ fn a_flipped_octet_of_any_record_of_a_sealed_segment_is_met() {
     let mut kinds = std::collections::BTreeMap::<u8, usize>::new();
     for id in ids {
         let path = PathBuf::from("/log").join(segment_name(id));
-        let octets = disk.contents()[&path].clone();
-        let records = records(&octets);
-        assert!(!meets_damage(&segments, id), "segment {id} is whole");
+        let bytes = disk.contents()[&path].clone();
+        let records = records(&bytes);
+        assert!(!detects_corruption(&segments, id), "segment {id} is whole");
         // Behind the page cache, where only a read of the device meets it.
         let flip = |at: usize| {
-            assert!(disk.rot(&path, at, 1 << (at % 8)));
-            let met = meets_damage(&segments, id);
-            assert!(disk.rot(&path, at, 1 << (at % 8)));
-            assert!(!meets_damage(&segments, id), "it is whole again");
+            assert!(disk.corrupt_on_device(&path, at, 1 << (at % 8)));
+            let met = detects_corruption(&segments, id);
+            assert!(disk.corrupt_on_device(&path, at, 1 << (at % 8)));
+            assert!(!detects_corruption(&segments, id), "it is whole again");
             met
         };
         for &(kind, from, to) in &records {
@@ -87,7 +92,7 @@ fn a_flipped_octet_of_any_record_of_a_sealed_segment_is_met() {
         assert!(flip(40), "the segment's own header");
         // Behind a batch, and behind the last one.
         let end = records.last().unwrap().2;
-        assert!(!flip(end + 1) && !flip(octets.len() - 1));
+        assert!(!flip(end + 1) && !flip(bytes.len() - 1));
     }
     let all = [
         RecordType::Entry,
@@ -102,7 +107,7 @@ fn a_flipped_octet_of_any_record_of_a_sealed_segment_is_met() {
 }
 
 #[test]
-fn the_end_of_a_segment_is_known_after_a_start_too() {
+fn segment_end_is_known_after_restart() {
     let disk = SimDisk::new(4 << 20, 1);
     drop(sealed(&disk).unwrap());
     disk.kill_process();
@@ -116,7 +121,7 @@ fn the_end_of_a_segment_is_known_after_a_start_too() {
         .map(|(_, from, _)| *from)
         .filter(|from| from % BLOCK as usize == 0)
         .collect();
-    assert!(!meets_damage(&segments, 1));
-    assert!(disk.flip(&path, begins[begins.len() - 1] + 9));
-    assert!(meets_damage(&segments, 1));
+    assert!(!detects_corruption(&segments, 1));
+    assert!(disk.flip_bit(&path, begins[begins.len() - 1] + 9));
+    assert!(detects_corruption(&segments, 1));
 }

@@ -52,7 +52,7 @@ fn run(count: u64, mut receiver: impl FnMut(&[u64], &Run) -> Verdict) -> Run {
             Step::SetAside(event) => {
                 run.dead.push(event.id.index);
                 done.insert(event.id.index);
-                outbox.set_aside(true);
+                outbox.on_dead_letter_result(true);
             }
             Step::Send(batch) => {
                 let batch: Vec<u64> = batch.iter().map(|event| event.id.index).collect();
@@ -64,7 +64,7 @@ fn run(count: u64, mut receiver: impl FnMut(&[u64], &Run) -> Verdict) -> Run {
                     }
                 }
                 run.requests += 1;
-                run.elapsed += outbox.answered(verdict);
+                run.elapsed += outbox.on_response(verdict);
             }
         }
         let cursor = outbox.cursor().index;
@@ -87,13 +87,13 @@ fn a_batch_waits_to_fill_and_is_retried_unchanged() {
     assert_eq!(outbox.cursor(), id(4));
     assert_eq!(outbox.step(now), Step::Wait(Some(now + SECOND)));
     assert_eq!(outbox.step(now + SECOND), Step::Send(vec![event(5)]));
-    outbox.answered(Unavailable);
+    outbox.on_response(Unavailable);
     outbox.push(vec![event(7)], id(7), now);
     assert_eq!(outbox.step(now + SECOND), Step::Send(vec![event(5)]));
 }
 
 #[test]
-fn an_outage_makes_no_dead_letters_and_the_backlog_goes_quickly() {
+fn outage_causes_no_dead_letters_and_backlog_drains_quickly() {
     let outage = SECOND * 600;
     for seed in 0..20 {
         for verdict in [Refused, Unavailable] {
@@ -119,7 +119,7 @@ fn one_broken_server_of_two_makes_no_dead_letters() {
 }
 
 #[test]
-fn exactly_the_events_that_are_singled_out_become_dead_letters() {
+fn only_poison_events_become_dead_letters() {
     let poison = [1, 40, 41, 42, 44, 333, 499];
     for noise in [0.0, 0.3] {
         let mut rng = StdRng::seed_from_u64(1);
@@ -134,7 +134,7 @@ fn exactly_the_events_that_are_singled_out_become_dead_letters() {
 }
 
 #[test]
-fn batches_shrink_to_what_the_receiver_takes() {
+fn batches_shrink_to_receiver_size_limit() {
     let run = run(3_000, |batch, _| fail_if(batch.len() > 30, TooLarge));
     assert!(run.dead.is_empty() && run.elapsed.is_zero());
     assert!(run.requests < 200, "{}", run.requests);
@@ -146,11 +146,11 @@ fn a_dead_letter_that_cannot_be_stored_is_sent_again() {
     let mut outbox = Outbox::new(id(0), 1, SECOND);
     outbox.push(vec![event(1), event(2)], id(2), now);
     while let Step::Send(batch) = outbox.step(now) {
-        outbox.answered(fail_if(batch == [event(1)], Refused));
+        outbox.on_response(fail_if(batch == [event(1)], Refused));
     }
-    outbox.set_aside(false);
+    outbox.on_dead_letter_result(false);
     assert_eq!(outbox.cursor(), id(0));
     assert_eq!(outbox.step(now), Step::Send(vec![event(1)]));
-    outbox.answered(Accepted);
+    outbox.on_response(Accepted);
     assert_eq!(outbox.cursor(), id(2));
 }

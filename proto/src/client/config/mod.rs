@@ -19,7 +19,7 @@ use crate::v1::{
 };
 
 pub use put::{PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutChange, PutError};
-pub use watch::{ConfigNews, ConfigStream};
+pub use watch::{ConfigStream, ConfigUpdate};
 
 /// The feature level from which delivery nodes suppress whole domains.
 pub const DOMAIN_SUPPRESSION_SINCE: u32 = 1;
@@ -134,7 +134,7 @@ impl ConfigClient {
         };
         let page = self
             .client
-            .ask_control(ask, |answer| answer.not_leader.as_ref())
+            .call_control_leader(ask, |answer| answer.not_leader.as_ref())
             .await?;
         let view = ConfigView {
             revision: page.revision,
@@ -160,7 +160,7 @@ impl ConfigClient {
             };
             let page = self
                 .client
-                .ask_control(ask, |answer| answer.not_leader.as_ref())
+                .call_control_leader(ask, |answer| answer.not_leader.as_ref())
                 .await?;
             found.extend(page.resources.into_iter().map(|one| (one.key, one.body)));
             if !page.more {

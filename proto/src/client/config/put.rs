@@ -17,7 +17,7 @@ pub const PUT_OCTETS_MAX: usize = 192 << 10;
 pub const PUT_DOCUMENTS_MAX: usize = 1_000;
 
 /// A cluster that starts knows documents as soon as its nodes have heard of each other: waited for so long.
-const NOT_YET_MAX: Duration = Duration::from_secs(10);
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a writer wants changed.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,7 +43,7 @@ pub enum PutError {
     },
     /// A key belongs to another writer.
     #[error("{text}")]
-    Owned {
+    OwnedByOtherWriter {
         /// The first such.
         key: String,
         /// Its writer.
@@ -112,11 +112,11 @@ impl ConfigClient {
             let put = Some(put.clone());
             async move { stub(channel).put_config(PutConfigRequest { put }).await }
         };
-        let until = Instant::now() + NOT_YET_MAX;
+        let until = Instant::now() + NOT_READY_TIMEOUT;
         loop {
             let answer = self
                 .client
-                .ask_control(ask, |answer| answer.not_leader.as_ref())
+                .call_control_leader(ask, |answer| answer.not_leader.as_ref())
                 .await?;
             if answer.outcome() != PutConfigOutcome::NotYet || Instant::now() >= until {
                 return outcome(answer);
@@ -134,7 +134,7 @@ fn outcome(answer: PutConfigResponse) -> Result<u64, PutError> {
             revision: answer.revision,
             text,
         }),
-        PutConfigOutcome::Owned => Err(PutError::Owned {
+        PutConfigOutcome::Owned => Err(PutError::OwnedByOtherWriter {
             key: answer.key,
             owner: answer.owner,
             text,
@@ -149,28 +149,28 @@ type Part = (Vec<ConfigDocument>, Vec<String>);
 /// is free before it is taken.
 fn split(change: PutChange) -> Vec<Part> {
     let mut parts = vec![Part::default()];
-    let (mut octets, mut count) = (0, 0);
+    let (mut bytes, mut count) = (0, 0);
     let mut room = |size: usize, parts: &mut Vec<Part>| {
-        if count > 0 && (octets + size > PUT_OCTETS_MAX || count == PUT_DOCUMENTS_MAX) {
+        if count > 0 && (bytes + size > PUT_OCTETS_MAX || count == PUT_DOCUMENTS_MAX) {
             parts.push(Part::default());
-            (octets, count) = (0, 0);
+            (bytes, count) = (0, 0);
         }
-        octets += size;
+        bytes += size;
         count += 1;
     };
     for key in change.deletes {
-        room(key.len() + FRAMING, &mut parts);
+        room(key.len() + FRAMING_BYTES, &mut parts);
         parts.last_mut().expect("there is one").1.push(key);
     }
     for document in change.upserts {
-        room(document.encoded_len() + FRAMING, &mut parts);
+        room(document.encoded_len() + FRAMING_BYTES, &mut parts);
         parts.last_mut().expect("there is one").0.push(document);
     }
     parts
 }
 
 /// Tag and length of an element, octets.
-const FRAMING: usize = 5;
+const FRAMING_BYTES: usize = 5;
 
 #[cfg(test)]
 mod tests {

@@ -7,13 +7,13 @@ mod replicas;
 
 use std::time::Duration;
 
-use events::{Dimension, Event, EventId, Filter, Kind, Part, ReportQuery, Table};
+use events::{Dimension, DomainPartition, Event, EventId, Filter, Kind, ReportQuery, Table};
 use futures::future::try_join_all;
 
-use super::{ASK_GIVE_UP, CallError, QueueClient};
+use super::{CallError, QueueClient, REQUEST_DEADLINE};
 use crate::v1;
 pub use read::{HISTORY_WAIT_MAX, Page};
-use replicas::{Failure, Plan};
+use replicas::{Failure, QueryPlan};
 
 /// Events in one answer at most: up to 20 MB on the wire.
 pub const HISTORY_EVENTS_MAX: usize = 10_000;
@@ -41,7 +41,7 @@ impl QueueClient {
 impl HistoryClient {
     /// All shards.
     pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
-        Ok((0..self.client.ready(ASK_GIVE_UP).await?.shards()).collect())
+        Ok((0..self.client.ready(REQUEST_DEADLINE).await?.shards()).collect())
     }
 
     /// The newest `limit` events and gaps that match, oldest first. A limit above [`HISTORY_EVENTS_MAX`] is refused.
@@ -58,9 +58,9 @@ impl HistoryClient {
     /// The cursor before the first event at or after that time. `u64::MAX` gives the end.
     pub async fn seek(&self, shard: u32, time_ms: u64) -> Result<EventId, CallError> {
         let request = v1::SeekEventsRequest { shard, time_ms };
-        let seek = |plan: Plan| {
+        let seek = |plan: QueryPlan| {
             let address = plan.into_keys().next().unwrap_or_default();
-            self.call(address, ASK_GIVE_UP, move |mut node| async move {
+            self.call(address, REQUEST_DEADLINE, move |mut node| async move {
                 node.seek(request).await
             })
         };
@@ -77,7 +77,7 @@ impl HistoryClient {
 
     async fn find_at(
         &self,
-        plan: Plan,
+        plan: QueryPlan,
         filter: &Filter,
         limit: usize,
     ) -> Result<Vec<Event>, Failure> {
@@ -100,10 +100,10 @@ impl HistoryClient {
         Ok(events.split_off(events.len().saturating_sub(limit)))
     }
 
-    async fn report_at(&self, plan: Plan, query: &ReportQuery) -> Result<Table, Failure> {
+    async fn report_at(&self, plan: QueryPlan, query: &ReportQuery) -> Result<Table, Failure> {
         let can_split = query.top > 0 && query.by.contains(&Dimension::Domain);
         let mut table = Table::default();
-        let mut parts = vec![Part::default()];
+        let mut parts = vec![DomainPartition::default()];
         while let Some(part) = parts.pop() {
             match (
                 self.report_part(plan.clone(), query, part).await,
@@ -121,9 +121,9 @@ impl HistoryClient {
 
     async fn report_part(
         &self,
-        plan: Plan,
+        plan: QueryPlan,
         query: &ReportQuery,
-        part: Part,
+        part: DomainPartition,
     ) -> Result<Table, Failure> {
         let mut query = v1::ReportQuery::from(query);
         // A row that is small on every node may be among the largest in sum.

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use events::{Detail, Event, EventId, Filter, Kind};
 use futures::future::join_all;
 
-use super::replicas::{Failure, Plan};
+use super::replicas::{Failure, QueryPlan};
 use super::{HistoryClient, decode};
-use crate::client::{ASK_GIVE_UP, CallError};
+use crate::client::{CallError, REQUEST_DEADLINE};
 use crate::v1;
 
 /// How long a read waits for events at most, so that a reader does not stay with a replica that was cut off.
@@ -67,8 +67,9 @@ impl HistoryClient {
             wait_ms: wait.min(HISTORY_WAIT_MAX).as_millis() as u64,
             any_copy: false,
         };
-        let read =
-            |plan: Plan| self.read_at(plan.into_keys().next().unwrap_or_default(), request.clone());
+        let read = |plan: QueryPlan| {
+            self.read_at(plan.into_keys().next().unwrap_or_default(), request.clone())
+        };
         let mut page = self.query(&[after.shard], read, |_| false).await?;
         let Some(gap) = page.cut_at_gap(after).filter(|_| page.events.is_empty()) else {
             return Ok(page);
@@ -80,7 +81,7 @@ impl HistoryClient {
             for address in self.addresses() {
                 calls.push(self.read_at(address, request.clone()));
             }
-            let (found, certain) = bridge_answers(page.next, &gap, join_all(calls).await);
+            let (found, certain) = fill_gap_from_responses(page.next, &gap, join_all(calls).await);
             if certain || Instant::now() >= deadline {
                 return Ok(found);
             }
@@ -93,7 +94,7 @@ impl HistoryClient {
         address: String,
         request: v1::ReadEventsRequest,
     ) -> Result<Page, Failure> {
-        let timeout = ASK_GIVE_UP + Duration::from_millis(request.wait_ms);
+        let timeout = REQUEST_DEADLINE + Duration::from_millis(request.wait_ms);
         let answer = self
             .call(address, timeout, |mut node| async move {
                 node.read(request).await
@@ -108,7 +109,7 @@ impl HistoryClient {
 }
 
 /// The best page among the answers, and whether waiting for a node that did not answer could not improve it.
-fn bridge_answers(
+fn fill_gap_from_responses(
     after: EventId,
     gap: &Event,
     answers: Vec<Result<Page, Failure>>,
@@ -116,13 +117,13 @@ fn bridge_answers(
     let silent = answers
         .iter()
         .any(|answer| matches!(answer, Err(Failure::Unavailable(..))));
-    let page = bridge(after, gap.clone(), answers.into_iter().flatten());
+    let page = fill_gap(after, gap.clone(), answers.into_iter().flatten());
     let is_gap = page.events.iter().any(|event| event.kind == Kind::Gap);
     (page, !(silent && is_gap))
 }
 
 /// The page of a replica that has what follows `after`, or else the shortest gap.
-fn bridge(after: EventId, mut gap: Event, others: impl IntoIterator<Item = Page>) -> Page {
+fn fill_gap(after: EventId, mut gap: Event, others: impl IntoIterator<Item = Page>) -> Page {
     for mut page in others {
         let other = page.cut_at_gap(after);
         if page.next > after {
@@ -179,14 +180,14 @@ mod tests {
     fn a_gap_is_uncertain_while_a_node_is_silent() {
         let silent = || Err(Failure::Unavailable("node-2".into(), "restarting".into()));
         let lacking = || Ok(page(vec![gap(11, 20)], 20, true));
-        let certain = |answers| bridge_answers(end_of(10), &gap(11, 20), answers).1;
+        let certain = |answers| fill_gap_from_responses(end_of(10), &gap(11, 20), answers).1;
         assert!(certain(vec![lacking(), lacking()]));
         assert!(!certain(vec![lacking(), silent()]));
         assert!(certain(vec![Ok(page(vec![], 20, true)), silent()]));
     }
 
     #[test]
-    fn only_what_every_replica_lacks_is_a_gap() {
+    fn gap_is_returned_only_if_all_replicas_lack_the_events() {
         let event = Event {
             id: EventId {
                 number: 0,
@@ -196,11 +197,11 @@ mod tests {
         };
         let behind = page(vec![], 10, true);
         let shorter = page(vec![gap(8, 11), event.clone()], 30, true);
-        let found = bridge(end_of(10), gap(11, 20), [behind, shorter.clone()]);
+        let found = fill_gap(end_of(10), gap(11, 20), [behind, shorter.clone()]);
         assert_eq!(found, page(vec![gap(8, 11)], 11, false));
 
         let later = page(vec![event.clone(), gap(15, 25)], 30, true);
-        let found = bridge(end_of(10), gap(11, 20), [shorter, later]);
+        let found = fill_gap(end_of(10), gap(11, 20), [shorter, later]);
         assert_eq!(found, page(vec![event], 14, false));
     }
 }

@@ -7,18 +7,18 @@ use futures::future::join_all;
 use tonic::{Code, Response, Status};
 
 use super::HistoryClient;
-use crate::client::{ASK_GIVE_UP, CallError, Channel, explain, is_final};
+use crate::client::{CallError, Channel, REQUEST_DEADLINE, describe_status, is_permanent};
 use crate::v1::{self, history_client::HistoryClient as Stub};
 
 /// Octets of an answer at most: a report of 200,000 long rows fits.
-const ANSWER_OCTETS_MAX: usize = 128 << 20;
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Nodes answer Coverage from memory, so one that takes longer is left out.
 const COVERAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a failed query is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The shards to ask for, by the address of a node.
-pub(super) type Plan = BTreeMap<String, Vec<u32>>;
+pub(super) type QueryPlan = BTreeMap<String, Vec<u32>>;
 
 /// Why a call gave no answer.
 pub(super) enum Failure {
@@ -46,10 +46,10 @@ impl HistoryClient {
     {
         let node = match self.client.inner.nodes.get(&address) {
             Ok(node) => node,
-            Err(why) => return Err(Failure::Unavailable(address, why)),
+            Err(reason) => return Err(Failure::Unavailable(address, reason)),
         };
         let stub =
-            Stub::new(node.link.channel.clone()).max_decoding_message_size(ANSWER_OCTETS_MAX);
+            Stub::new(node.link.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let status = match tokio::time::timeout(timeout, call(stub)).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => status,
@@ -60,8 +60,8 @@ impl HistoryClient {
             Code::PermissionDenied => Failure::Forbidden(status.message().into()),
             Code::OutOfRange => Failure::TooLarge(status.message().into()),
             Code::FailedPrecondition => Failure::Declined(status.message().into()),
-            _ if is_final(&status) => Failure::Declined(status.message().into()),
-            _ => Failure::Unavailable(address, explain(&status)),
+            _ if is_permanent(&status) => Failure::Declined(status.message().into()),
+            _ => Failure::Unavailable(address, describe_status(&status)),
         })
     }
 
@@ -69,13 +69,13 @@ impl HistoryClient {
     pub(super) async fn query<T, F>(
         &self,
         shards: &[u32],
-        run: impl Fn(Plan) -> F,
+        run: impl Fn(QueryPlan) -> F,
         has_gap: fn(&T) -> bool,
     ) -> Result<T, CallError>
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        let view = self.client.ready(ASK_GIVE_UP).await?;
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
         let mut leaders = plan(shards, |shard| view.known_leader(shard).map(str::to_owned));
         let mut failed = BTreeSet::new();
         let mut deadline = None;
@@ -100,19 +100,19 @@ impl HistoryClient {
                 )),
                 Err(failure) => failure,
             };
-            let (address, why) = match failure {
+            let (address, reason) = match failure {
                 Failure::Declined(text) | Failure::TooLarge(text) => {
                     return Err(CallError::Declined { text });
                 }
                 Failure::Forbidden(text) => return Err(CallError::Forbidden { text }),
                 Failure::TooOld(address) => (address, "its version keeps no history".into()),
-                Failure::Unavailable(address, why) => (address, why),
+                Failure::Unavailable(address, reason) => (address, reason),
             };
             let now = Instant::now();
-            if now >= *deadline.get_or_insert(now + ASK_GIVE_UP) {
+            if now >= *deadline.get_or_insert(now + REQUEST_DEADLINE) {
                 return Err(CallError::GaveUp {
-                    seconds: ASK_GIVE_UP.as_secs(),
-                    last: format!("{address}: {why}"),
+                    seconds: REQUEST_DEADLINE.as_secs(),
+                    last: format!("{address}: {reason}"),
                 });
             }
             if !failed.insert(address) {
@@ -130,7 +130,7 @@ impl HistoryClient {
         &self,
         shards: &[u32],
         failed: &BTreeSet<String>,
-    ) -> Result<Plan, Failure> {
+    ) -> Result<QueryPlan, Failure> {
         let addresses = self.addresses();
         let mut calls = Vec::new();
         for address in &addresses {
@@ -177,8 +177,8 @@ impl HistoryClient {
     }
 }
 
-fn plan(shards: &[u32], node_for: impl Fn(u32) -> Option<String>) -> Option<Plan> {
-    let mut plan = Plan::new();
+fn plan(shards: &[u32], node_for: impl Fn(u32) -> Option<String>) -> Option<QueryPlan> {
+    let mut plan = QueryPlan::new();
     for shard in shards {
         plan.entry(node_for(*shard)?).or_default().push(*shard);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use fake_queue::listen;
-use fake_queue::{FakeQueue, Out, Reaction, append_answer, settle_answer};
+use fake_queue::{FakeQueue, Reaction, ResponseStream, append_answer, settle_answer};
 use futures::StreamExt;
 use proto::client::{ClientConfig, QueueClient};
 use proto::v1::append_request::What;
@@ -44,19 +44,19 @@ impl Pki {
             tls: self.node(role, "client"),
             name: "client".into(),
         };
-        QueueClient::giving_up_after(config, give_up)
+        QueueClient::with_append_deadline(config, give_up)
     }
 }
 
 /// What the node does with one request.
 #[derive(Clone, Debug)]
-pub enum Say {
+pub enum ScriptAction {
     Append(AppendOutcome),
     /// The same after some milliseconds, so that later ones overtake it.
     Late(AppendOutcome),
     Settle(SettleOutcome),
     /// NotLeader with a hint.
-    Ask(String),
+    Redirect(String),
     /// The stream ends with an error, this request unanswered.
     Break,
     /// No answer, ever.
@@ -64,7 +64,7 @@ pub enum Say {
 }
 
 /// The message and which time it is seen at this node (from 0).
-type Script = dyn Fn(Ulid, usize) -> Say + Send + Sync;
+type Script = dyn Fn(Ulid, usize) -> ScriptAction + Send + Sync;
 
 pub struct ScriptedQueue {
     script: Box<Script>,
@@ -114,14 +114,14 @@ pub fn led_by(leader: &str, term: u64, all: &[&str]) -> Topology {
 }
 
 /// An address at which nobody listens.
-pub async fn nobody() -> String {
+pub async fn unused_address() -> String {
     listen().await.1
 }
 
 pub async fn start(
     tls: Arc<NodeTls>,
     topology: impl FnOnce(&str) -> Topology,
-    script: impl Fn(Ulid, usize) -> Say + Send + Sync + 'static,
+    script: impl Fn(Ulid, usize) -> ScriptAction + Send + Sync + 'static,
 ) -> Node {
     let (listener, address) = listen().await;
     start_on(listener, address, tls, topology, script)
@@ -132,7 +132,7 @@ pub fn start_on(
     address: String,
     tls: Arc<NodeTls>,
     topology: impl FnOnce(&str) -> Topology,
-    script: impl Fn(Ulid, usize) -> Say + Send + Sync + 'static,
+    script: impl Fn(Ulid, usize) -> ScriptAction + Send + Sync + 'static,
 ) -> Node {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let queue = ScriptedQueue {
@@ -148,7 +148,7 @@ pub fn start_on(
 }
 
 impl ScriptedQueue {
-    fn say(&self, message: &[u8]) -> Say {
+    fn next_action(&self, message: &[u8]) -> ScriptAction {
         let message = ulid(message).unwrap();
         let mut seen = self.seen.lock().unwrap();
         let nth = seen.iter().filter(|seen| **seen == message).count();
@@ -165,38 +165,43 @@ impl fake_queue::Script for ScriptedQueue {
             What::Chunk(chunk) => &chunk.message,
             What::Abandon(abandon) => &abandon.message,
         };
-        match self.say(message) {
-            Say::Append(outcome) => Reaction::Answer(append_answer(outcome)),
-            Say::Late(outcome) => {
+        match self.next_action(message) {
+            ScriptAction::Append(outcome) => Reaction::Answer(append_answer(outcome)),
+            ScriptAction::Late(outcome) => {
                 let late = u64::from(message[15] % 8);
                 tokio::time::sleep(Duration::from_millis(late)).await;
                 Reaction::Answer(append_answer(outcome))
             }
-            Say::Ask(leader_address) => Reaction::Answer(AppendAnswer {
+            ScriptAction::Redirect(leader_address) => Reaction::Answer(AppendAnswer {
                 leader_address,
                 ..append_answer(AppendOutcome::NotLeader)
             }),
-            Say::Break => Reaction::Break,
-            Say::Nothing => Reaction::Nothing,
-            Say::Settle(_) => unreachable!("a settle's answer to an append"),
+            ScriptAction::Break => Reaction::AbortStream,
+            ScriptAction::Nothing => Reaction::Nothing,
+            ScriptAction::Settle(_) => unreachable!("a settle's answer to an append"),
         }
     }
 
     fn settle(&self, request: SettleRequest) -> Reaction<SettleAnswer> {
-        match self.say(&request.item.unwrap().message) {
-            Say::Settle(outcome) => Reaction::Answer(settle_answer(outcome)),
-            Say::Ask(leader_address) => Reaction::Answer(SettleAnswer {
+        match self.next_action(&request.item.unwrap().message) {
+            ScriptAction::Settle(outcome) => Reaction::Answer(settle_answer(outcome)),
+            ScriptAction::Redirect(leader_address) => Reaction::Answer(SettleAnswer {
                 leader_address,
                 ..settle_answer(SettleOutcome::NotLeader)
             }),
-            Say::Break => Reaction::Break,
-            Say::Nothing => Reaction::Nothing,
-            Say::Append(_) | Say::Late(_) => unreachable!("an append's answer to a settle"),
+            ScriptAction::Break => Reaction::AbortStream,
+            ScriptAction::Nothing => Reaction::Nothing,
+            ScriptAction::Append(_) | ScriptAction::Late(_) => {
+                unreachable!("an append's answer to a settle")
+            }
         }
     }
 
     /// Each keepalive is answered; that is all that a raw stream needs to show.
-    async fn lease(&self, frames: Streaming<LeaseFrame>) -> Result<Out<LeaseEvents>, Status> {
+    async fn lease(
+        &self,
+        frames: Streaming<LeaseFrame>,
+    ) -> Result<ResponseStream<LeaseEvents>, Status> {
         let events = frames.map(|frame| {
             let events = frame?
                 .requests
@@ -218,12 +223,14 @@ impl fake_queue::Script for ScriptedQueue {
         Ok(Box::pin(events))
     }
 
-    fn fetch(&self, asked: FetchRequest) -> Result<FetchResponse, Status> {
+    fn fetch(&self, request: FetchRequest) -> Result<FetchResponse, Status> {
         let mut answer = FetchResponse::default();
-        match self.say(&asked.message) {
-            Say::Ask(leader_address) => answer.not_leader = Some(NotLeader { leader_address }),
-            Say::Nothing => {}
-            _ => answer.data = Bytes::from(vec![b'x'; asked.length as usize]),
+        match self.next_action(&request.message) {
+            ScriptAction::Redirect(leader_address) => {
+                answer.not_leader = Some(NotLeader { leader_address })
+            }
+            ScriptAction::Nothing => {}
+            _ => answer.data = Bytes::from(vec![b'x'; request.length as usize]),
         }
         Ok(answer)
     }

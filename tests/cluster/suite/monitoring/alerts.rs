@@ -12,8 +12,8 @@ use tokio::runtime::Runtime;
 
 use super::processes;
 use super::prometheus::Prometheus;
-use crate::dkim::{Domain, Knot, on_a_fast_clock};
-use crate::relay::{OPERATOR, Relay, SOON, chart};
+use crate::dkim::{Domain, Knot, with_fast_clock};
+use crate::relay::{OPERATOR, Relay, SHORT_TIMEOUT, chart};
 
 /// An alert, and the labels by which it must name the faulty part.
 type Scenario = (&'static str, &'static str);
@@ -81,9 +81,9 @@ fn every_alert_has_a_scenario() {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn every_alert_fires_for_its_real_fault() {
-    on_a_fast_clock("alerts", |domain, server| {
+    with_fast_clock("alerts", |domain, server| {
         let relay = domain.relay;
-        domain.forget_keys()?;
+        domain.delete_old_keys()?;
         domain.declare(&json!({"mode": "Managed"}))?;
         domain.publish(server, &domain.records(2)?);
         let runtime = Runtime::new()?;
@@ -91,7 +91,7 @@ fn every_alert_fires_for_its_real_fault() {
         let prometheus = Prometheus::start(relay.cluster, processes::targets(&nodes)?)?;
         let sealing_keys = relay.field("secret/postroad-seal", "{.data}")?;
 
-        silent(relay, &prometheus, &FAULTS)?;
+        wait_until_inactive(relay, &prometheus, &FAULTS)?;
         // A fault that cannot be caused does not hide the results of the others.
         let mut results = vec![
             lose_a_dkim_record(domain, server),
@@ -100,7 +100,7 @@ fn every_alert_fires_for_its_real_fault() {
             serve_an_expiring_certificate(relay),
             overwrite_the_sealing_keys(relay, &sealing_keys),
             runtime.block_on(processes::cause_faults(&mut nodes)),
-            fire(&prometheus, &FAULTS),
+            wait_until_firing(&prometheus, &FAULTS),
         ];
         patch_seal(relay, &format!("{{\"data\": {sealing_keys}}}"))?;
         relay.kubectl(&[
@@ -111,10 +111,10 @@ fn every_alert_fires_for_its_real_fault() {
             "relaycluster/aged",
         ])?;
 
-        results.push(silent(relay, &prometheus, &OUTAGES));
+        results.push(wait_until_inactive(relay, &prometheus, &OUTAGES));
         scale_operator(relay, 0)?;
         delete_pods(relay, "queue")?;
-        results.push(fire(&prometheus, &OUTAGES));
+        results.push(wait_until_firing(&prometheus, &OUTAGES));
         scale_operator(relay, 2)?;
 
         let errors = results.into_iter().filter_map(Result::err);
@@ -131,24 +131,33 @@ fn every_alert_fires_for_its_real_fault() {
             "aged-seal",
             "blocked-delivery-node-tls",
         ])?;
-        silent(relay, &prometheus, &OUTAGES)
+        wait_until_inactive(relay, &prometheus, &OUTAGES)
     });
 }
 
 /// Waits until none of these alerts is pending or firing.
-fn silent(relay: &Relay<'_>, prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Result<()> {
-    relay.until("no alert is active without its fault", SOON, || {
-        prometheus.discover()?;
-        for (alert, labels) in scenarios {
-            let active = prometheus.query(&format!("ALERTS{{alertname='{alert}', {labels}}}"))?;
-            ensure!(active.is_empty(), "{active:?}");
-        }
-        Ok(())
-    })
+fn wait_until_inactive(
+    relay: &Relay<'_>,
+    prometheus: &Prometheus<'_>,
+    scenarios: &[Scenario],
+) -> Result<()> {
+    relay.until(
+        "no alert is active without its fault",
+        SHORT_TIMEOUT,
+        || {
+            prometheus.discover()?;
+            for (alert, labels) in scenarios {
+                let active =
+                    prometheus.query(&format!("ALERTS{{alertname='{alert}', {labels}}}"))?;
+                ensure!(active.is_empty(), "{active:?}");
+            }
+            Ok(())
+        },
+    )
 }
 
 /// Waits until all of these alerts fire; the error names every one that does not.
-fn fire(prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Result<()> {
+fn wait_until_firing(prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Result<()> {
     let end = Instant::now() + FIRES_WITHIN;
     loop {
         prometheus.discover()?;
@@ -173,10 +182,10 @@ fn fire(prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Result<()> {
 }
 
 fn lose_a_dkim_record(domain: &Domain<'_>, server: &mut Knot) -> Result<()> {
-    domain.active("both keys sign", |active| active.len() == 2)?;
+    domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
     domain.publish(server, &domain.records(2)?[..1]);
     domain
-        .active("one key is left", |active| active.len() == 1)
+        .wait_for_selectors("one key is left", |active| active.len() == 1)
         .map(drop)
 }
 
@@ -214,7 +223,7 @@ fn serve_an_expiring_certificate(relay: &Relay<'_>) -> Result<()> {
         &files,
     ])?;
     let smtp = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "tls": {"secretNames": ["expiring"]}});
-    relay.change("edgepool", &json!({"listeners": [smtp]}))
+    relay.patch_spec("edgepool", &json!({"listeners": [smtp]}))
 }
 
 /// Delivery nodes that start afterwards cannot unseal the DKIM keys in the queue. `data` is that of the Secret, as JSON.
@@ -253,7 +262,7 @@ fn scale_operator(relay: &Relay<'_>, count: usize) -> Result<()> {
         "deployment/postroad-operator",
         &replicas,
     ])?;
-    relay.until("the operator is scaled", SOON, || {
+    relay.until("the operator is scaled", SHORT_TIMEOUT, || {
         let pods = cluster.kubectl(&["-n", OPERATOR, "get", "pods", "-o", "name"])?;
         ensure!(pods.lines().count() == count, "{pods}");
         Ok(())

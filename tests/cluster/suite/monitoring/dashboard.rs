@@ -7,24 +7,24 @@ use anyhow::{Context, Result, ensure};
 use harness::kubernetes::Kubernetes;
 use serde_json::Value;
 
-use super::prometheus::{Prometheus, curl, each, rendered, text};
-use crate::relay::{Relay, SOON};
+use super::prometheus::{Prometheus, curl, elements, rendered, text};
+use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::traffic::Traffic;
 
 /// The longest time without a 250: this test disturbs nothing, and only needs mail to pass.
-const SILENCE: Duration = SOON;
+const MAX_ACCEPT_GAP: Duration = SHORT_TIMEOUT;
 /// promtool's exit code for metrics that parse and have lint findings.
-const FINDINGS: i32 = 3;
+const LINT_FINDINGS_EXIT_CODE: i32 = 3;
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn every_query_has_data_and_every_scrape_passes_the_lint() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "dashboard")?;
         let prometheus = Prometheus::start(cluster, Vec::new())?;
         let queries = queries(&prometheus, &dashboard(cluster)?)?;
-        relay.until("every query has data", SOON, || {
+        relay.until("every query has data", SHORT_TIMEOUT, || {
             let mut empty = Vec::new();
             for query in &queries {
                 let samples = prometheus.query(query)?;
@@ -38,7 +38,7 @@ fn every_query_has_data_and_every_scrape_passes_the_lint() {
         for target in prometheus.discover()? {
             lint(cluster, text(&target["targets"][0])).with_context(|| target.to_string())?;
         }
-        traffic.end(SILENCE)
+        traffic.end(MAX_ACCEPT_GAP)
     });
 }
 
@@ -56,7 +56,7 @@ fn dashboard(cluster: &Kubernetes) -> Result<Value> {
 /// The queries of all panels, with each variable at its default, which the variable's own query must offer.
 fn queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<String>> {
     let mut values = vec![("__rate_interval", "1m")];
-    let variables = each(&dashboard["templating"]["list"]).iter();
+    let variables = elements(&dashboard["templating"]["list"]).iter();
     for variable in variables.filter(|variable| variable["type"] == "query") {
         let call = text(&variable["query"]).strip_prefix("label_values(");
         let arguments = call.and_then(|call| call.strip_suffix(')')?.rsplit_once(", "));
@@ -70,13 +70,13 @@ fn queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<String>
         values.push((text(&variable["name"]), default));
     }
     let mut queries = Vec::new();
-    for panel in each(&dashboard["panels"]) {
+    for panel in elements(&dashboard["panels"]) {
         ensure!(
-            each(&panel["panels"]).is_empty(),
+            elements(&panel["panels"]).is_empty(),
             "collapsed rows are not checked"
         );
         if panel["type"] != "row" {
-            let targets = each(&panel["targets"]);
+            let targets = elements(&panel["targets"]);
             let selectable = panel["datasource"]["uid"] == "${datasource}";
             ensure!(selectable && !targets.is_empty(), "{panel}");
             queries.extend(
@@ -111,7 +111,7 @@ fn lint(cluster: &Kubernetes, address: &str) -> Result<()> {
         let name = line.split(' ').next().unwrap_or_default();
         scrape.contains(&format!("# HELP {name} Older name of "))
     });
-    let parsed = matches!(output.status.code(), Some(0 | FINDINGS));
+    let parsed = matches!(output.status.code(), Some(0 | LINT_FINDINGS_EXIT_CODE));
     ensure!(
         parsed && expected,
         "promtool ({}):\n{findings}",

@@ -7,15 +7,15 @@ mod prometheus;
 
 use anyhow::ensure;
 
-use crate::readme::block_of;
+use crate::readme::shell_block;
 use crate::relay::Relay;
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_commands_of_the_page_work() {
-    crate::explained("mail", |cluster| {
+    crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
-        let run = |section: &str| cluster.shell(&block_of("docs/monitoring.md", section, 0)?);
+        let run = |section: &str| cluster.shell(&shell_block("docs/monitoring.md", section, 0)?);
         run("\n## Prometheus\n")?;
         run("\n## Dashboard\n")?;
         let found = relay.kubectl(&[

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use harness::process::damage::{self, FLUSHED, HURT, PATIENCE, Start};
-use harness::process::records::{flip, records};
+use harness::process::damage::{self, DAMAGED_NODE, FLUSH_WAIT, StartOutcome, WAIT_TIMEOUT};
+use harness::process::records::{flip_bit, records};
 use harness::process::{Client, Cluster, Load, Spec};
 use proto::Role;
 use serde_json::{Value, json};
@@ -46,23 +46,25 @@ pub async fn cause_faults(nodes: &mut Cluster) -> Result<()> {
     nodes.replace_certificate(Role::Edge, "edge-1", TWO_DAYS)?;
 
     send(nodes, 10).await?;
-    tokio::time::sleep(FLUSHED).await;
+    tokio::time::sleep(FLUSH_WAIT).await;
     damage::stop(nodes).await?;
-    let log = records(&nodes.data(HURT))?;
+    let log = records(&nodes.data(DAMAGED_NODE))?;
     let body = log.iter().find(|record| record.payload > MESSAGE_BYTES / 2);
     let body = body.context("the log has no message")?;
-    flip(&body.file, body.in_body())?;
+    flip_bit(&body.file, body.body_offset())?;
     let started = damage::start(nodes).await?;
-    ensure!(started == Start::Ready, "{started:?}");
+    ensure!(started == StartOutcome::Ready, "{started:?}");
 
     send(nodes, MESSAGES).await
 }
 
 async fn send(nodes: &Cluster, count: u64) -> Result<()> {
     let load = Load {
-        octets: (MESSAGE_BYTES, MESSAGE_BYTES),
+        size_range: (MESSAGE_BYTES, MESSAGE_BYTES),
         connections: 4,
         ..Load::new(count, &[DOMAIN])
     };
-    Client::start(&nodes.edges, load).done(PATIENCE).await
+    Client::start(&nodes.edges, load)
+        .wait_until_done(WAIT_TIMEOUT)
+        .await
 }

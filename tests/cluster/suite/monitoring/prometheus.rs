@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::charts::{MONITORING, OLDEST};
-use crate::relay::{MAIL, OPERATOR, SOON, chart};
+use crate::relay::{MAIL, OPERATOR, SHORT_TIMEOUT, chart};
 
 /// Between two scrapes, and between two evaluations of the rules.
 const INTERVAL: &str = "2s";
@@ -32,7 +32,7 @@ const RELEASES: [(&str, &str, &str, &[&str]); 2] = [
 ];
 
 /// The elements of a JSON array; none for any other value.
-pub fn each(list: &Value) -> &[Value] {
+pub fn elements(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
@@ -75,7 +75,7 @@ pub struct Prometheus<'a> {
     cluster: &'a Kubernetes,
     monitors: Vec<Value>,
     /// Targets that are not pods.
-    others: Vec<Value>,
+    extra_targets: Vec<Value>,
     address: String,
     // The process ends before its files go.
     _process: Process,
@@ -83,12 +83,12 @@ pub struct Prometheus<'a> {
 }
 
 impl<'a> Prometheus<'a> {
-    /// Starts it and waits until it scrapes every pod and the `others`, which are target groups of a file discovery.
-    pub fn start(cluster: &'a Kubernetes, others: Vec<Value>) -> Result<Prometheus<'a>> {
+    /// Starts it and waits until it scrapes every pod and the `extra_targets`, which are target groups of a file discovery.
+    pub fn start(cluster: &'a Kubernetes, extra_targets: Vec<Value>) -> Result<Prometheus<'a>> {
         let dir = tempfile::tempdir()?;
         let mut groups = Vec::new();
         for object in rendered(cluster, "PrometheusRule")? {
-            groups.extend_from_slice(each(&object["spec"]["groups"]));
+            groups.extend_from_slice(elements(&object["spec"]["groups"]));
         }
         let lists = groups
             .iter_mut()
@@ -117,12 +117,12 @@ impl<'a> Prometheus<'a> {
         let prometheus = Prometheus {
             cluster,
             monitors: rendered(cluster, "PodMonitor")?,
-            others,
+            extra_targets,
             address,
             _process: Process::start("prometheus", &mut command)?,
             dir,
         };
-        let scraped = cluster.until("Prometheus scrapes every target", SOON, || {
+        let scraped = cluster.until("Prometheus scrapes every target", SHORT_TIMEOUT, || {
             let targets = prometheus.discover()?.len();
             let up = prometheus.query("up == 1 and sum_over_time(up[1m]) >= 3")?;
             ensure!(up.len() == targets, "{targets} targets; up are {up:?}");
@@ -134,7 +134,7 @@ impl<'a> Prometheus<'a> {
 
     /// Tells Prometheus which pods exist, and returns all its target groups.
     pub fn discover(&self) -> Result<Vec<Value>> {
-        let mut targets = self.others.clone();
+        let mut targets = self.extra_targets.clone();
         for monitor in &self.monitors {
             let labels = monitor["spec"]["selector"]["matchLabels"].as_object();
             let labels = labels.context("the PodMonitor has no selector")?.iter();
@@ -148,7 +148,7 @@ impl<'a> Prometheus<'a> {
             ];
             let pods: Value = serde_json::from_str(&self.cluster.kubectl(&list)?)?;
             targets.extend(
-                each(&pods["items"])
+                elements(&pods["items"])
                     .iter()
                     .filter_map(|pod| target(monitor, pod)),
             );
@@ -165,7 +165,7 @@ impl<'a> Prometheus<'a> {
         let body = curl(&["--data-urlencode", &format!("query={expression}"), &url])?;
         let answer: Value = serde_json::from_str(&body).unwrap_or_default();
         ensure!(answer["status"] == "success", "{expression}: {body}");
-        Ok(each(&answer["data"]["result"]).to_vec())
+        Ok(elements(&answer["data"]["result"]).to_vec())
     }
 }
 
@@ -177,7 +177,7 @@ fn target(monitor: &Value, pod: &Value) -> Option<Value> {
     let (spec, metadata) = (&monitor["spec"], &pod["metadata"]);
     let container = &pod["spec"]["containers"][0];
     let wanted = &spec["podMetricsEndpoints"][0]["port"];
-    let port = each(&container["ports"])
+    let port = elements(&container["ports"])
         .iter()
         .find(|port| port["name"] == *wanted)?;
     let port = u16::try_from(port["containerPort"].as_u64()?).ok()?;
@@ -187,7 +187,7 @@ fn target(monitor: &Value, pod: &Value) -> Option<Value> {
     let mut labels = json!({
         "job": job, "namespace": namespace, "pod": metadata["name"], "container": container["name"], "endpoint": wanted,
     });
-    for name in each(&spec["podTargetLabels"]).iter().map(text) {
+    for name in elements(&spec["podTargetLabels"]).iter().map(text) {
         if let Some(value) = metadata["labels"].get(name) {
             labels[name.replace(['.', '/', '-'], "_")] = value.clone();
         }

@@ -6,13 +6,13 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::{begin, table};
+use super::{page_header, table};
 
 /// The charts with alerts.
 const CHARTS: [&str; 2] = ["postroad", "postroad-cluster"];
 
 pub fn page(root: &Path) -> Result<String> {
-    let mut page = begin(
+    let mut page = page_header(
         "`charts/*/rules.yaml`",
         "Alerts",
         "Each chart installs its alerts as a PrometheusRule where the cluster knows that kind (Prometheus Operator).\n`metrics.rules.enabled: false` leaves \
@@ -44,7 +44,7 @@ pub fn page(root: &Path) -> Result<String> {
             text("/labels/severity")?.to_owned(),
             format!(
                 "{}.<br>`{}`{lasts}",
-                spoken(text("/annotations/summary")?),
+                render_summary(text("/annotations/summary")?),
                 text("/expr")?
             ),
             text("/annotations/description")?.to_owned(),
@@ -59,7 +59,7 @@ pub fn page(root: &Path) -> Result<String> {
 }
 
 /// A summary as it reads without an alert: `{{ $labels.pod }}` is a pod.
-fn spoken(summary: &str) -> String {
+fn render_summary(summary: &str) -> String {
     let mut text = String::new();
     let mut rest = summary;
     while let Some((before, after)) = rest.split_once("{{ $labels.") {

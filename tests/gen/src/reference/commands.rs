@@ -2,7 +2,7 @@
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::{begin, sort, table};
+use super::{page_header, sort, table};
 
 #[allow(
     dead_code,
@@ -21,10 +21,10 @@ mod exit_code;
 
 const COLUMNS: [&str; 4] = ["flag", "variable", "default", "meaning"];
 /// Flags that so many commands have are listed once.
-const SHARED_BY: usize = 6;
+const SHARED_FLAG_THRESHOLD: usize = 6;
 
 pub fn page() -> String {
-    let mut page = begin(
+    let mut page = page_header(
         "`crates/postroad/src/settings` and `operator/src/settings.rs`",
         "Commands",
         "Every flag of a node is also an environment variable; the flag wins. Where a flag takes several values they are separated by commas. Sizes take the units \
@@ -37,8 +37,9 @@ pub fn page() -> String {
     }
     commands.sort_by(|(a, _), (b, _)| a.cmp(b));
     let rows: Vec<Vec<Vec<String>>> = commands.iter().map(|(_, command)| flags(command)).collect();
-    let is_shared =
-        |row: &Vec<String>| rows.iter().filter(|rows| rows.contains(row)).count() >= SHARED_BY;
+    let is_shared = |row: &Vec<String>| {
+        rows.iter().filter(|rows| rows.contains(row)).count() >= SHARED_FLAG_THRESHOLD
+    };
     let (shared, own): (Vec<_>, Vec<_>) = rows
         .iter()
         .map(|rows| rows.iter().cloned().partition::<Vec<_>, _>(is_shared))
@@ -150,7 +151,7 @@ fn row(argument: &Arg) -> Vec<String> {
         .map(ToString::to_string)
         .unwrap_or_default();
     // Where the default is no fixed value, the text ends with it.
-    let (mut meaning, told) = match help.split_once(" [default: ") {
+    let (mut meaning, documented_default) = match help.split_once(" [default: ") {
         Some((meaning, default)) => (
             meaning.to_owned(),
             Some(default.trim_end_matches(']').to_owned()),
@@ -162,8 +163,8 @@ fn row(argument: &Arg) -> Vec<String> {
         .iter()
         .map(|value| format!("`{}`", value.to_string_lossy()))
         .collect();
-    let default = match (told, fixed.is_empty() || fixed == ["``"]) {
-        (Some(told), _) => told,
+    let default = match (documented_default, fixed.is_empty() || fixed == ["``"]) {
+        (Some(documented_default), _) => documented_default,
         (None, false) => fixed.join(", "),
         (None, true) if argument.is_required_set() => "required".into(),
         (None, true) => String::new(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{begin, sort, table};
+use super::{page_header, sort, table};
 
 #[allow(
     dead_code,
@@ -14,10 +14,10 @@ use super::{begin, sort, table};
 mod operator;
 
 /// How the description of `status.conditions` begins in each kind.
-const LIST: &str = "Conditions: ";
+const CONDITIONS_PREFIX: &str = "Conditions: ";
 
 pub fn page() -> Result<String> {
-    let mut page = begin(
+    let mut page = page_header(
         "`operator/src/conditions/table.rs`",
         "Conditions",
         "The operator writes conditions to `status.conditions` of every resource. Each has a `status` (`True`, `False` or `Unknown`), a `reason` from the \
@@ -76,9 +76,9 @@ fn kinds() -> Result<BTreeMap<String, Vec<String>>> {
         let at = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties/conditions/description";
         let list = crd
             .pointer(at)
-            .and_then(|text| text.as_str()?.strip_prefix(LIST));
+            .and_then(|text| text.as_str()?.strip_prefix(CONDITIONS_PREFIX));
         let list = list.with_context(|| {
-            format!("{kind}: status.conditions is not described as `{LIST}...`")
+            format!("{kind}: status.conditions is not described as `{CONDITIONS_PREFIX}...`")
         })?;
         for name in list.trim_end_matches('.').split(',').map(str::trim) {
             found.entry(name.to_owned()).or_default().push(kind.clone());

@@ -1,6 +1,6 @@
 //! Every metric, from the tables that `/metrics` has its texts from.
 
-use super::{begin, sort, table};
+use super::{page_header, sort, table};
 
 /// Names, labels with their values, and meanings of one type of metrics.
 type Metrics = &'static [(
@@ -12,7 +12,7 @@ type Metrics = &'static [(
 /// The metrics of one crate.
 struct Source {
     /// Who has them, for readers.
-    of: &'static str,
+    component: &'static str,
     /// Its directories in the tree.
     #[cfg_attr(not(test), allow(dead_code, reason = "a test reads its sources"))]
     paths: &'static [&'static str],
@@ -44,7 +44,7 @@ mod webhook;
 
 const SOURCES: &[Source] = &[
     Source {
-        of: "delivery",
+        component: "delivery",
         paths: &[
             "crates/delivery/src",
             "crates/lease/src",
@@ -57,12 +57,12 @@ const SOURCES: &[Source] = &[
         ],
     },
     Source {
-        of: "delivery",
+        component: "delivery",
         paths: &["crates/webhook/src"],
         types: &[("counter", webhook::COUNTERS), ("gauge", webhook::GAUGES)],
     },
     Source {
-        of: "edge",
+        component: "edge",
         paths: &["crates/edge/src"],
         types: &[
             ("counter", edge::COUNTERS),
@@ -71,7 +71,7 @@ const SOURCES: &[Source] = &[
         ],
     },
     Source {
-        of: "queue",
+        component: "queue",
         paths: &[
             "crates/history-service/src",
             "crates/leader/src",
@@ -86,7 +86,7 @@ const SOURCES: &[Source] = &[
         ],
     },
     Source {
-        of: "all nodes",
+        component: "all nodes",
         paths: &["crates/postroad/src"],
         types: &[
             ("counter", &[postroad::CPU_SECONDS]),
@@ -94,19 +94,19 @@ const SOURCES: &[Source] = &[
         ],
     },
     Source {
-        of: "all nodes",
+        component: "all nodes",
         paths: &["proto/src"],
         types: &[("counter", proto::COUNTERS), ("gauge", proto::GAUGES)],
     },
     Source {
-        of: "operator",
+        component: "operator",
         paths: &["operator/src"],
         types: &[("counter", operator::COUNTERS), ("gauge", operator::GAUGES)],
     },
 ];
 
 pub fn page() -> String {
-    let mut page = begin(
+    let mut page = page_header(
         "`describe.rs` of each crate",
         "Metrics",
         "Every process serves its metrics to Prometheus at `/metrics` of `--admin-listen`; `postroad up` has those of edge, queue and delivery. [Alerts](alerts.md) lists \
@@ -124,7 +124,7 @@ pub fn page() -> String {
                     });
                 rows.push(vec![
                     format!("`{name}`"),
-                    source.of.to_owned(),
+                    source.component.to_owned(),
                     (*kind).to_owned(),
                     unit(name).to_owned(),
                     labels.collect::<Vec<_>>().join("<br>"),
@@ -213,10 +213,15 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_have_the_metrics_that_are_counted_with_their_types_and_labels() {
+    fn metric_tables_match_recorded_names_types_and_labels() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
         let mut wrong = Vec::new();
-        for Source { of, paths, types } in SOURCES {
+        for Source {
+            component: of,
+            paths,
+            types,
+        } in SOURCES
+        {
             let mut text = String::new();
             for path in *paths {
                 sources(&root.unwrap().join(path), &mut text);

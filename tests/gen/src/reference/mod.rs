@@ -11,11 +11,11 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::Generated;
+use crate::GeneratedFile;
 
 /// All pages.
-pub fn pages(root: &Path) -> Result<Vec<Generated>> {
-    let page = |name: &str, text: String| Generated {
+pub fn pages(root: &Path) -> Result<Vec<GeneratedFile>> {
+    let page = |name: &str, text: String| GeneratedFile {
         path: Path::new("docs/reference").join(name),
         text,
     };
@@ -30,7 +30,7 @@ pub fn pages(root: &Path) -> Result<Vec<Generated>> {
 }
 
 /// The beginning of a page: a hidden comment that names the source file, the title, and an introduction.
-fn begin(source: &str, title: &str, about: &str) -> String {
+fn page_header(source: &str, title: &str, about: &str) -> String {
     format!("<!-- Written by `cargo run -p gen` from {source}. -->\n\n# {title}\n\n{about}\n")
 }
 

@@ -3,10 +3,10 @@
 use mail::Reply;
 use mail::code::REPLIES;
 
-use super::{begin, table};
+use super::{page_header, table};
 
 pub fn page() -> String {
-    let mut page = begin(
+    let mut page = page_header(
         "`crates/mail/src/code.rs`",
         "SMTP replies",
         "What an edge node answers to its clients. 4yz: the client tries again later. 5yz: it gives up and tells the sender. 421 also ends the connection.\n\

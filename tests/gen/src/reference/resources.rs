@@ -4,7 +4,7 @@ use resource as r;
 use schemars::{JsonSchema, generate::SchemaSettings};
 use serde_json::{Map, Value};
 
-use super::{begin, table};
+use super::{page_header, table};
 
 const COLUMNS: [&str; 5] = ["field", "type", "default", "limits", "meaning"];
 /// The operator writes these: what may stand there matters to nobody who reads them.
@@ -18,7 +18,7 @@ pub fn page() -> String {
         .map(|crd| serde_json::to_value(crd).expect("a definition is JSON"))
         .collect();
     kinds.sort_by_key(|crd| text(crd, "/spec/names/kind").to_owned());
-    let mut page = begin(
+    let mut page = page_header(
         "the types in `crates/resource/src/kind`",
         "Resources",
         "All kinds are of `postroad.dev/v1alpha1`. [Configuration](../configuration.md) says what they are for, [conditions](conditions.md) what \
@@ -153,21 +153,21 @@ fn resolve<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
 }
 
 fn limits(field: &Value) -> String {
-    let mut said = Vec::new();
+    let mut parts = Vec::new();
     let number = |name: &str| field[name].as_f64();
     match (number("minimum"), number("maximum")) {
-        (Some(min), Some(max)) => said.push(format!("{min} to {max}")),
-        (Some(min), None) => said.push(format!("at least {min}")),
+        (Some(min), Some(max)) => parts.push(format!("{min} to {max}")),
+        (Some(min), None) => parts.push(format!("at least {min}")),
         _ => {}
     }
     for (name, unit) in [("maxItems", "entries"), ("maxLength", "characters")] {
         if let Some(max) = number(name) {
-            said.push(format!("at most {max} {unit}"));
+            parts.push(format!("at most {max} {unit}"));
         }
     }
     let rules = field["x-kubernetes-validations"].as_array();
     for rule in rules.into_iter().flatten() {
-        said.extend(rule["message"].as_str().map(str::to_owned));
+        parts.extend(rule["message"].as_str().map(str::to_owned));
     }
-    said.join("; ")
+    parts.join("; ")
 }

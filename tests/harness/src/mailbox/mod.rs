@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use names::Zone;
-pub use record::{Accepted, Connection, Record};
+pub use record::{AcceptedRecipient, Connection, Record};
 
 /// Addresses of a host that is named after its domain: enough for a sender to have a second choice.
 const OWN_HOST_ADDRESSES: usize = 2;
@@ -99,7 +99,7 @@ impl Script {
     }
 }
 
-struct State {
+struct ProviderState {
     record: Record,
     behaviour: Behaviour,
 }
@@ -110,13 +110,13 @@ pub struct Provider {
     /// As in its script.
     pub name: String,
     delay: Duration,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ProviderState>>,
     /// Ends the time in which it is away.
-    back: CancellationToken,
+    start_listening: CancellationToken,
 }
 
 impl Provider {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ProviderState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -135,14 +135,14 @@ impl Provider {
         self.read(|record| record.accepted.len())
     }
 
-    /// The provider that [`Internet::start_without`] left out listens from now on.
+    /// The provider that [`FakeInternet::start_without`] left out listens from now on.
     pub fn listen(&self) {
-        self.back.cancel();
+        self.start_listening.cancel();
     }
 }
 
 /// Providers and their name server. They answer until this is dropped.
-pub struct Internet {
+pub struct FakeInternet {
     /// For `--resolver`.
     pub resolver: SocketAddr,
     /// The port of all MX hosts, for `--smtp-port`.
@@ -152,28 +152,28 @@ pub struct Internet {
     _stop: oneshot::Sender<()>,
 }
 
-impl Internet {
+impl FakeInternet {
     /// Starts them on free ports.
-    pub fn start(scripts: Vec<Script>) -> Result<Internet> {
-        Internet::at(0, free_port()?, scripts)
+    pub fn start(scripts: Vec<Script>) -> Result<FakeInternet> {
+        FakeInternet::at(0, free_port()?, scripts)
     }
 
-    /// The same, but the hosts of the provider named `away` refuse every TCP connection until [`Provider::listen`].
-    pub fn start_without(scripts: Vec<Script>, away: &str) -> Result<Internet> {
-        Internet::open(0, free_port()?, scripts, Some(away))
+    /// The same, but the hosts of the provider named `offline` refuse every TCP connection until [`Provider::listen`].
+    pub fn start_without(scripts: Vec<Script>, offline: &str) -> Result<FakeInternet> {
+        FakeInternet::open(0, free_port()?, scripts, Some(offline))
     }
 
     /// Starts them on these ports, in the network namespace of the calling thread.
-    pub fn at(dns_port: u16, smtp_port: u16, scripts: Vec<Script>) -> Result<Internet> {
-        Internet::open(dns_port, smtp_port, scripts, None)
+    pub fn at(dns_port: u16, smtp_port: u16, scripts: Vec<Script>) -> Result<FakeInternet> {
+        FakeInternet::open(dns_port, smtp_port, scripts, None)
     }
 
     fn open(
         dns_port: u16,
         smtp_port: u16,
         scripts: Vec<Script>,
-        away: Option<&str>,
-    ) -> Result<Internet> {
+        offline: Option<&str>,
+    ) -> Result<FakeInternet> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, dns_port))
             .with_context(|| format!("cannot bind the name server to port {dns_port}"))?;
         socket.set_nonblocking(true)?;
@@ -195,14 +195,14 @@ impl Internet {
             let provider = Provider {
                 name: script.name,
                 delay: script.delay,
-                state: Arc::new(Mutex::new(State {
+                state: Arc::new(Mutex::new(ProviderState {
                     record: Record::default(),
                     behaviour: script.behaviour,
                 })),
-                back: CancellationToken::new(),
+                start_listening: CancellationToken::new(),
             };
             for address in &addresses {
-                if away == Some(provider.name.as_str()) {
+                if offline == Some(provider.name.as_str()) {
                     // Bound, so that nobody else takes the port meanwhile.
                     let host = TcpSocket::new_v4()?;
                     host.bind(SocketAddr::from((*address, smtp_port)))
@@ -226,7 +226,7 @@ impl Internet {
         std::thread::spawn(move || {
             serve(socket, zones, listeners, bound, stopped).expect("the scripted providers start");
         });
-        Ok(Internet {
+        Ok(FakeInternet {
             resolver,
             smtp_port,
             providers,
@@ -254,7 +254,7 @@ fn serve(
         }
         for (host, provider) in bound {
             tokio::spawn(async move {
-                provider.back.cancelled().await;
+                provider.start_listening.cancelled().await;
                 let listener = host.listen(BACKLOG).expect("a bound socket can listen");
                 session::listen(listener, provider).await;
             });

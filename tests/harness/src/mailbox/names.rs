@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use tokio::net::UdpSocket;
 
 use super::Mx;
-use crate::name_server::{NXDOMAIN, PACKET, encoded, reply};
+use crate::name_server::{NXDOMAIN, PACKET_BYTES_MAX, encode_name, reply};
 
 const A: u16 = 1;
 const MX: u16 = 15;
@@ -21,7 +21,7 @@ pub(super) struct Zone {
 impl Zone {
     /// The data of a name's records, and their type; `None` when the name is not this provider's.
     fn records(&self, name: &str) -> Option<(u16, Vec<Vec<u8>>)> {
-        let mx = |host: &str| [vec![0, 10], encoded(host)].concat();
+        let mx = |host: &str| [vec![0, 10], encode_name(host)].concat();
         let a = |address: &Ipv4Addr| address.octets().to_vec();
         let is_domain = name == self.domain || is_below(name, &self.domain);
         match &self.mx {
@@ -49,7 +49,7 @@ fn is_below(name: &str, suffix: &str) -> bool {
 }
 
 pub(super) async fn serve(socket: UdpSocket, zones: Vec<Zone>) {
-    let mut packet = [0; PACKET];
+    let mut packet = [0; PACKET_BYTES_MAX];
     loop {
         if let Ok((length, from)) = socket.recv_from(&mut packet).await
             && let Some(answer) = answer(&packet[..length], &zones)
@@ -61,9 +61,9 @@ pub(super) async fn serve(socket: UdpSocket, zones: Vec<Zone>) {
 }
 
 fn answer(packet: &[u8], zones: &[Zone]) -> Option<Vec<u8>> {
-    reply(packet, |name, asked| {
+    reply(packet, |name, query_type| {
         match zones.iter().find_map(|zone| zone.records(name)) {
-            Some((kind, records)) if kind == asked => (0, records),
+            Some((kind, records)) if kind == query_type => (0, records),
             Some(_) => (0, Vec::new()),
             None => (NXDOMAIN, Vec::new()),
         }

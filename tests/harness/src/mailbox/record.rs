@@ -10,21 +10,21 @@ pub struct Connection {
     /// Just before the reply that closes it, or when the client was seen to be gone.
     pub ended: Option<Instant>,
     /// The name in its EHLO; empty before that.
-    pub by: String,
+    pub ehlo_name: String,
 }
 
 /// One recipient of a message that was accepted.
 #[derive(Clone, Debug)]
-pub struct Accepted {
+pub struct AcceptedRecipient {
     /// Just before the 250.
     pub at: Instant,
     /// The address.
     pub to: String,
     /// Who brought it (EHLO).
-    pub by: String,
+    pub ehlo_name: String,
 }
 
-impl Accepted {
+impl AcceptedRecipient {
     /// The id of a message of [`crate::process::Client`], which sends to `rID@`.
     pub fn id(&self) -> Option<u64> {
         self.to.strip_prefix('r')?.split_once('@')?.0.parse().ok()
@@ -39,11 +39,11 @@ pub struct Record {
     /// How many of them are open.
     pub open: usize,
     /// The most that were open at once.
-    pub most_open: usize,
+    pub peak_open: usize,
     /// When each MAIL command was read, refused ones too.
     pub mails: Vec<Instant>,
     /// What was accepted.
-    pub accepted: Vec<Accepted>,
+    pub accepted: Vec<AcceptedRecipient>,
     /// Each refusal that the behaviour gave, with its reply.
     pub refusals: Vec<(Instant, &'static str)>,
     /// Connections that the behaviour ended without a reply.
@@ -54,11 +54,11 @@ impl Record {
     /// Counts a connection and gives its number.
     pub(super) fn begin(&mut self, now: Instant) -> usize {
         self.open += 1;
-        self.most_open = self.most_open.max(self.open);
+        self.peak_open = self.peak_open.max(self.open);
         self.connections.push(Connection {
             begun: now,
             ended: None,
-            by: String::new(),
+            ehlo_name: String::new(),
         });
         self.connections.len() - 1
     }
@@ -73,7 +73,7 @@ impl Record {
     }
 
     /// The most MAIL commands within one second, wherever that second begins.
-    pub fn most_mails_in_a_second(&self) -> usize {
+    pub fn peak_mails_per_second(&self) -> usize {
         let from = |(first, at): (usize, &Instant)| {
             let end = *at + Duration::from_secs(1);
             self.mails.partition_point(|other| *other < end) - first
@@ -82,9 +82,9 @@ impl Record {
     }
 
     /// The EHLO names of the connections that are open.
-    pub fn holders(&self) -> Vec<String> {
+    pub fn open_ehlo_names(&self) -> Vec<String> {
         let open = self.connections.iter().filter(|one| one.ended.is_none());
-        open.map(|one| one.by.clone()).collect()
+        open.map(|one| one.ehlo_name.clone()).collect()
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_slides() {
+    fn peak_rate_uses_sliding_window() {
         let start = Instant::now();
         let most = |millis: &[u64]| {
             let at = |ms: &u64| start + Duration::from_millis(*ms);
@@ -101,7 +101,7 @@ mod tests {
                 mails: millis.iter().map(at).collect(),
                 ..Record::default()
             };
-            record.most_mails_in_a_second()
+            record.peak_mails_per_second()
         };
         assert_eq!(most(&[]), 0);
         assert_eq!(most(&[0, 500, 1000, 1500, 2000]), 2);
@@ -115,6 +115,6 @@ mod tests {
         record.begin(now);
         record.end(first, now);
         record.end(first, now);
-        assert_eq!((record.open, record.most_open), (1, 2));
+        assert_eq!((record.open, record.peak_open), (1, 2));
     }
 }

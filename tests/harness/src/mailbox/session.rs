@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{Accepted, Answer, Provider, Step};
+use super::{AcceptedRecipient, Answer, Provider, Step};
 
 /// After a failed accept, which mostly means that the process has no file descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
@@ -16,7 +16,7 @@ const OUT_OF_ORDER: &str = "503 5.5.1 Bad sequence of commands";
 /// A reply, if there is one, and whether the connection ends with it.
 type Reply = (Option<&'static str>, bool);
 
-fn go_on(text: &'static str) -> Reply {
+fn keep_open(text: &'static str) -> Reply {
     (Some(text), false)
 }
 
@@ -35,7 +35,7 @@ pub(super) async fn listen(listener: TcpListener, provider: Provider) {
             provider: provider.clone(),
             number,
             stream: BufReader::new(stream),
-            by: String::new(),
+            ehlo_name: String::new(),
             recipients: None,
             delivered: 0,
         };
@@ -45,11 +45,11 @@ pub(super) async fn listen(listener: TcpListener, provider: Provider) {
                 session.end();
                 (text, true)
             }
-            None => go_on("220 provider.test ESMTP"),
+            None => keep_open("220 provider.test ESMTP"),
         };
         tokio::spawn(async move {
             // A connection that breaks is the client's business.
-            let _ = session.converse(greeting).await;
+            let _ = session.run_dialogue(greeting).await;
             session.end();
         });
     }
@@ -59,7 +59,7 @@ struct Session {
     provider: Provider,
     number: usize,
     stream: BufReader<TcpStream>,
-    by: String,
+    ehlo_name: String,
     /// Of the transaction, while there is one.
     recipients: Option<Vec<String>>,
     delivered: usize,
@@ -87,7 +87,7 @@ impl Session {
         }
     }
 
-    async fn converse(&mut self, greeting: Reply) -> Result<()> {
+    async fn run_dialogue(&mut self, greeting: Reply) -> Result<()> {
         self.stream.get_ref().set_nodelay(true)?;
         let (mut reply, mut out) = (greeting, String::new());
         loop {
@@ -130,35 +130,36 @@ impl Session {
         let (verb, argument) = line.split_once(' ').unwrap_or((line, ""));
         match verb.to_ascii_uppercase().as_str() {
             "EHLO" => {
-                self.by = argument.to_owned();
-                self.provider.lock().record.connections[self.number].by = argument.to_owned();
-                go_on(EXTENSIONS)
+                self.ehlo_name = argument.to_owned();
+                self.provider.lock().record.connections[self.number].ehlo_name =
+                    argument.to_owned();
+                keep_open(EXTENSIONS)
             }
             "MAIL" => {
                 self.provider.lock().record.mails.push(Instant::now());
                 let delivered = self.delivered;
                 let refusal = self.refusal(Step::Mail { delivered });
                 self.recipients = refusal.is_none().then(Vec::new);
-                refusal.unwrap_or(go_on("250 2.1.0 OK"))
+                refusal.unwrap_or(keep_open("250 2.1.0 OK"))
             }
             "RCPT" => match (&mut self.recipients, argument.split(['<', '>']).nth(1)) {
                 (Some(recipients), Some(address)) => {
                     recipients.push(address.to_owned());
-                    go_on("250 2.1.5 OK")
+                    keep_open("250 2.1.5 OK")
                 }
-                _ => go_on(OUT_OF_ORDER),
+                _ => keep_open(OUT_OF_ORDER),
             },
             "DATA" => match &self.recipients {
-                Some(recipients) if !recipients.is_empty() => go_on("354 Go ahead"),
-                _ => go_on(OUT_OF_ORDER),
+                Some(recipients) if !recipients.is_empty() => keep_open("354 Go ahead"),
+                _ => keep_open(OUT_OF_ORDER),
             },
             "RSET" => {
                 self.recipients = None;
-                go_on("250 2.0.0 OK")
+                keep_open("250 2.0.0 OK")
             }
-            "NOOP" => go_on("250 2.0.0 OK"),
+            "NOOP" => keep_open("250 2.0.0 OK"),
             "QUIT" => (Some("221 2.0.0 Bye"), true),
-            _ => go_on("500 5.5.1 Unknown command"),
+            _ => keep_open("500 5.5.1 Unknown command"),
         }
     }
 
@@ -172,13 +173,13 @@ impl Session {
             return Ok(refusal);
         }
         self.delivered += 1;
-        let (at, by) = (Instant::now(), &self.by);
-        let accepted = recipients.into_iter().map(|to| Accepted {
+        let (at, by) = (Instant::now(), &self.ehlo_name);
+        let accepted = recipients.into_iter().map(|to| AcceptedRecipient {
             at,
             to,
-            by: by.clone(),
+            ehlo_name: by.clone(),
         });
         self.provider.lock().record.accepted.extend(accepted);
-        Ok(go_on("250 2.0.0 OK"))
+        Ok(keep_open("250 2.0.0 OK"))
     }
 }

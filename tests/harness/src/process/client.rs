@@ -13,11 +13,11 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 /// Before a message is sent again.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The edge gives up on the queue after 120 s; who waits for less would not hear it.
-const REPLY: Duration = Duration::from_secs(150);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(150);
 /// Messages on one connection.
-const MESSAGES: usize = 50;
+const MESSAGES_PER_CONNECTION: usize = 50;
 
 /// What came of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Ledger {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, id: u64, begun: Instant, outcome: Outcome, queued_as: Option<String>) {
+    fn record(&self, id: u64, begun: Instant, outcome: Outcome, queued_as: Option<String>) {
         let acked = outcome == Outcome::Acked;
         let ended = Instant::now();
         let attempt = Attempt {
@@ -92,7 +92,7 @@ impl Ledger {
     }
 
     /// The longest time within `[from, to]` in which no message at all got 250, up to the last that ever did.
-    pub fn longest_silence(&self, from: Instant, to: Instant) -> Duration {
+    pub fn longest_ack_gap(&self, from: Instant, to: Instant) -> Duration {
         let attempts = self.lock();
         let acked = attempts.values().flatten();
         let mut at: Vec<Instant> = acked
@@ -129,7 +129,7 @@ pub struct Load {
     /// To which domains, in turn.
     pub domains: Vec<String>,
     /// Octets of the smallest and the largest message.
-    pub octets: (usize, usize),
+    pub size_range: (usize, usize),
     /// Between two messages of one connection.
     pub pause: Duration,
 }
@@ -143,7 +143,7 @@ impl Load {
             connections: 10,
             sender: "sender@origin.test".to_owned(),
             domains: domains.iter().map(|d| (*d).to_owned()).collect(),
-            octets: (300, 10 << 10),
+            size_range: (300, 10 << 10),
             pause: Duration::ZERO,
         }
     }
@@ -154,9 +154,9 @@ impl Load {
 
     /// The octets of a message, always the same for an id.
     pub fn message(&self, id: u64) -> Vec<u8> {
-        let (least, most) = self.octets;
-        let chance = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let length = least + (chance >> 33) as usize % (most - least + 1);
+        let (least, most) = self.size_range;
+        let hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let length = least + (hash >> 33) as usize % (most - least + 1);
         let mut all = format!(
             "Subject: message {id}\r\nX-Id: {id}\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n"
         )
@@ -164,14 +164,14 @@ impl Load {
         // Dots where SMTP doubles them, octets above 127, empty and long lines.
         let lines = [
             "..\r\n".to_owned(),
-            format!(".{chance:x} begins with a dot\r\n"),
+            format!(".{hash:x} begins with a dot\r\n"),
             "\r\n".to_owned(),
             "Grüße aus der Schlange, 順番\r\n".to_owned(),
-            format!("{chance:0>900}\r\n"),
+            format!("{hash:0>900}\r\n"),
             "The quick brown fox jumps over the lazy dog, again and again and again.\r\n"
                 .to_owned(),
         ];
-        let mut turn = chance as usize;
+        let mut turn = hash as usize;
         while all.len() < length {
             turn = turn.wrapping_mul(31).wrapping_add(7);
             all.extend_from_slice(lines[turn / 8 % lines.len()].as_bytes());
@@ -224,7 +224,7 @@ impl Client {
     }
 
     /// Waits until so many messages got 250.
-    pub async fn acked(&self, count: u64, within: Duration) -> Result<()> {
+    pub async fn wait_for_acks(&self, count: u64, within: Duration) -> Result<()> {
         let until = Instant::now() + within;
         while self.ledger.acked() < count {
             if Instant::now() > until {
@@ -240,8 +240,8 @@ impl Client {
     }
 
     /// Waits until every message got 250.
-    pub async fn done(&mut self, within: Duration) -> Result<()> {
-        self.acked(self.load.count, within).await?;
+    pub async fn wait_until_done(&mut self, within: Duration) -> Result<()> {
+        self.wait_for_acks(self.load.count, within).await?;
         self.stop().await;
         Ok(())
     }
@@ -283,7 +283,7 @@ impl Worker {
                 }
                 // The next edge, as the next MX.
                 self.at += 1;
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             if self.stopped() {
                 break;
@@ -323,7 +323,7 @@ impl Worker {
                 .await?;
             anyhow::Ok((Some(connection), answer))
         };
-        let result = tokio::time::timeout(REPLY, attempt).await;
+        let result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await;
         let (outcome, queued_as, connection) = match result {
             Ok(Ok((connection, Ok(ulid)))) => (Outcome::Acked, Some(ulid), connection),
             Ok(Ok((_, Err(refused)))) => (Outcome::Refused(refused), None, None),
@@ -331,8 +331,8 @@ impl Worker {
             _ => (Outcome::Broken, None, None),
         };
         let acked = outcome == Outcome::Acked;
-        self.ledger.note(id, begun, outcome, queued_as);
-        acked.then(|| connection.filter(|c| c.sent < MESSAGES))
+        self.ledger.record(id, begun, outcome, queued_as);
+        acked.then(|| connection.filter(|c| c.sent < MESSAGES_PER_CONNECTION))
     }
 }
 
@@ -389,7 +389,7 @@ impl Connection {
         if let Some(refused) = refused {
             return Ok(Err(refused));
         }
-        let wire = stuffed(message);
+        let wire = dot_stuff(message);
         let (content, last) = wire.split_at(wire.len() - 3);
         self.write.write_all(content).await?;
         dot();
@@ -421,7 +421,7 @@ impl Connection {
 }
 
 /// As it goes over the wire (RFC 5321 section 4.5.2), with the end.
-fn stuffed(message: &[u8]) -> Vec<u8> {
+fn dot_stuff(message: &[u8]) -> Vec<u8> {
     let mut wire = Vec::with_capacity(message.len() + 100);
     for line in message.split_inclusive(|b| *b == b'\n') {
         if line.first() == Some(&b'.') {

@@ -16,18 +16,18 @@ use proto::v1::{AdminAction, ItemFilter};
 use proto::{NodeTls, Role, pki};
 use tempfile::TempDir;
 
-use super::cut::{Cut, FIRST_GROUP};
-use super::net::ask;
+use super::cut::{BASE_GID, Partition};
+use super::net::http_get;
 use super::node::{Process, program};
 use crate::name_server;
 
 const CLUSTER: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a0a";
 /// How long a node may take to get ready: elections are over in two seconds, on a loaded machine in more.
-const READY: Duration = Duration::from_secs(40);
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// A queue is empty when it was seen so this many times in a row.
-const EMPTY_LOOKS: usize = 4;
+const EMPTY_POLLS: usize = 4;
 /// Between two looks at something that is waited for.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What a cluster is made of.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub struct Spec {
     /// Delivery nodes.
     pub deliveries: u32,
     /// Further arguments, by the node's name (`queue-1`).
-    pub more: BTreeMap<String, Vec<String>>,
+    pub extra_args: BTreeMap<String, Vec<String>>,
     /// Data directories that are not the usual ones, by the node's name.
     pub data: BTreeMap<String, PathBuf>,
     /// Where the mail of a domain goes: domain, port on loopback.
@@ -47,9 +47,9 @@ pub struct Spec {
     /// Shards of the queue.
     pub shards: u32,
     /// Nodes read no files: what is relayed is written to the queue ([`Cluster::postroad`]).
-    pub declared: bool,
-    /// Queue nodes can be cut off from each other ([`Cluster::cut`]). Needs root.
-    pub cuttable: bool,
+    pub config_from_queue: bool,
+    /// Queue nodes can be cut off from each other ([`Cluster::partition`]). Needs root.
+    pub partitionable: bool,
 }
 
 impl Spec {
@@ -59,25 +59,25 @@ impl Spec {
             queues: 3,
             edges: 2,
             deliveries: 2,
-            more: BTreeMap::new(),
+            extra_args: BTreeMap::new(),
             data: BTreeMap::new(),
             relays: relays.iter().map(|(d, p)| ((*d).to_owned(), *p)).collect(),
             shards: 4,
-            declared: false,
-            cuttable: false,
+            config_from_queue: false,
+            partitionable: false,
         }
     }
 
     /// Adds arguments for one node.
     pub fn with(mut self, name: &str, args: &[&str]) -> Spec {
-        let more = self.more.entry(name.to_owned()).or_default();
+        let more = self.extra_args.entry(name.to_owned()).or_default();
         more.extend(args.iter().map(|a| (*a).to_owned()));
         self
     }
 }
 
 /// A node with its place: what stays when its process dies.
-struct Place {
+struct NodeConfig {
     args: Vec<String>,
     log: PathBuf,
     admin: u16,
@@ -87,7 +87,7 @@ struct Place {
 pub struct Cluster {
     // Before the directory, so that all are dead when it is removed.
     running: BTreeMap<String, Process>,
-    places: BTreeMap<String, Place>,
+    node_configs: BTreeMap<String, NodeConfig>,
     /// Where each edge accepts mail.
     pub edges: Vec<u16>,
     clients: BTreeMap<u32, String>,
@@ -122,7 +122,7 @@ impl Cluster {
         let dir = tempfile::tempdir()?;
         let mut cluster = Cluster {
             running: BTreeMap::new(),
-            places: BTreeMap::new(),
+            node_configs: BTreeMap::new(),
             edges: Vec::new(),
             clients: BTreeMap::new(),
             initial: String::new(),
@@ -144,7 +144,7 @@ impl Cluster {
             .collect();
         cluster.initial = initial.join(",");
         for (id, peer) in (1..).zip(&peers) {
-            cluster.place_queue(id, *peer, "new")?;
+            cluster.configure_queue_node(id, *peer, "new")?;
         }
         let queue: Vec<String> = cluster.clients.values().cloned().collect();
         let queue = queue.join(",");
@@ -163,7 +163,7 @@ impl Cluster {
                 "--hostname",
                 &hostname,
             ];
-            cluster.place(Role::Edge, &n.to_string(), &args)?;
+            cluster.configure_node(Role::Edge, &n.to_string(), &args)?;
         }
         for n in 1..=cluster.spec.deliveries {
             let name = format!("delivery-{n}");
@@ -179,12 +179,12 @@ impl Cluster {
                 "--resolver",
                 &resolver,
             ];
-            cluster.place(Role::Delivery, &n.to_string(), &args)?;
+            cluster.configure_node(Role::Delivery, &n.to_string(), &args)?;
         }
         Ok(cluster)
     }
 
-    fn place(&mut self, role: Role, id: &str, args: &[&str]) -> Result<()> {
+    fn configure_node(&mut self, role: Role, id: &str, args: &[&str]) -> Result<()> {
         let name = format!("{role}-{id}");
         let pki = self.pki(&name);
         // A queue node's certificate names its id.
@@ -194,18 +194,18 @@ impl Cluster {
         let mut all = vec![role.to_string()];
         all.extend(args.iter().map(|a| (*a).to_owned()));
         all.extend(["--pki".to_owned(), text(&pki)?]);
-        if !self.spec.declared {
+        if !self.spec.config_from_queue {
             all.extend(["--files".to_owned(), text(&self.files())?]);
         }
         all.extend(["--admin-listen".to_owned(), format!("127.0.0.1:{admin}")]);
         if role != Role::Edge {
             all.extend(["--data".to_owned(), text(&self.data(&name))?]);
         }
-        all.extend(self.spec.more.get(&name).cloned().unwrap_or_default());
+        all.extend(self.spec.extra_args.get(&name).cloned().unwrap_or_default());
         let log = self.dir.path().join(format!("{name}.log"));
-        self.places.insert(
+        self.node_configs.insert(
             name,
-            Place {
+            NodeConfig {
                 args: all,
                 log,
                 admin,
@@ -254,7 +254,7 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Names of all nodes whose name begins so.
     pub fn names(&self, prefix: &str) -> Vec<String> {
-        let all = self.places.keys();
+        let all = self.node_configs.keys();
         all.filter(|n| n.starts_with(prefix)).cloned().collect()
     }
 
@@ -265,10 +265,10 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// The same with another program, such as that of an earlier release.
     pub fn spawn_program(&mut self, name: &str, program: &Path) -> Result<()> {
-        let place = self.places.get(name).context("no such node")?;
+        let place = self.node_configs.get(name).context("no such node")?;
         let group = queue_id(name)
-            .filter(|_| self.spec.cuttable)
-            .map(|id| FIRST_GROUP + id);
+            .filter(|_| self.spec.partitionable)
+            .map(|id| BASE_GID + id);
         // Not as a flag, which an edge of the first release does not know.
         let env = [("POSTROAD_RESOLVER", name_server::empty())];
         let process = Process::start_with(program, name, &place.args, &env, &place.log, group)?;
@@ -285,41 +285,41 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Waits until a node says that it is ready.
     pub async fn ready(&mut self, name: &str) -> Result<()> {
-        let until = Instant::now() + READY;
+        let until = Instant::now() + READY_TIMEOUT;
         loop {
-            self.process(name)?.runs()?;
-            let admin = self.places.get(name).context("no such node")?.admin;
-            let answer = ask(admin, "/readyz").await;
+            self.process(name)?.check_running()?;
+            let admin = self.node_configs.get(name).context("no such node")?.admin;
+            let answer = http_get(admin, "/readyz").await;
             if answer.as_ref().is_ok_and(|a| a.starts_with("HTTP/1.1 200")) {
                 return Ok(());
             }
             ensure!(
                 Instant::now() < until,
-                "{name} is not ready after {READY:?}: {answer:?}"
+                "{name} is not ready after {READY_TIMEOUT:?}: {answer:?}"
             );
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Whether a node says that it is ready now.
     pub async fn is_ready(&self, name: &str) -> bool {
-        let Some(place) = self.places.get(name) else {
+        let Some(place) = self.node_configs.get(name) else {
             return false;
         };
-        let answer = ask(place.admin, "/readyz").await;
+        let answer = http_get(place.admin, "/readyz").await;
         answer.is_ok_and(|a| a.starts_with("HTTP/1.1 200"))
     }
 
     /// All that a node ever said.
-    pub fn all_said(&self, name: &str) -> Result<String> {
-        let place = self.places.get(name).context("no such node")?;
+    pub fn full_log(&self, name: &str) -> Result<String> {
+        let place = self.node_configs.get(name).context("no such node")?;
         Ok(std::fs::read_to_string(&place.log)?)
     }
 
     /// What a node says of itself in numbers.
     pub async fn metrics(&self, name: &str) -> Result<String> {
-        let admin = self.places.get(name).context("no such node")?.admin;
-        ask(admin, "/metrics").await
+        let admin = self.node_configs.get(name).context("no such node")?.admin;
+        http_get(admin, "/metrics").await
     }
 
     /// `kill -9`.
@@ -337,15 +337,15 @@ spec: {limits: {connectionsPerSource: 1000}}
         ensure!(
             status.success(),
             "{name} ended with {status}\n{}",
-            process.said()
+            process.log_tail()
         );
         self.running.remove(name);
         Ok(())
     }
 
     /// Cuts a queue node off from the other queue nodes, until the value is dropped; clients reach all of them.
-    pub fn cut(&self, name: &str) -> Result<Cut> {
-        ensure!(self.spec.cuttable, "the cluster was not made for this");
+    pub fn partition(&self, name: &str) -> Result<Partition> {
+        ensure!(self.spec.partitionable, "the cluster was not made for this");
         let id = queue_id(name).with_context(|| format!("{name} is no queue node"))?;
         let others: Vec<u16> = self
             .peers
@@ -354,12 +354,14 @@ spec: {limits: {connectionsPerSource: 1000}}
             .map(|(_, port)| *port)
             .collect();
         let port = self.peers.get(&id).context("no such node")?;
-        Cut::off(FIRST_GROUP + id, *port, &others)
+        Partition::isolate(BASE_GID + id, *port, &others)
     }
 
     /// Fails when a node that should run does not.
-    pub fn all_run(&mut self) -> Result<()> {
-        self.running.values_mut().try_for_each(Process::runs)
+    pub fn check_all_running(&mut self) -> Result<()> {
+        self.running
+            .values_mut()
+            .try_for_each(Process::check_running)
     }
 
     /// Peaks of memory by node, octets.
@@ -391,8 +393,8 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// The queue node that leads most shards now.
-    pub async fn leads_most(&self, admin: &QueueClient) -> Result<String> {
-        let until = Instant::now() + READY;
+    pub async fn busiest_leader(&self, admin: &QueueClient) -> Result<String> {
+        let until = Instant::now() + READY_TIMEOUT;
         while Instant::now() < until {
             // All shards, so that an election under way does not count as nobody's.
             let led = admin.view().leaders().into_iter().fold(
@@ -413,9 +415,9 @@ spec: {limits: {connectionsPerSource: 1000}}
                     return Ok(format!("queue-{id}"));
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        bail!("not every shard has a leader after {READY:?}")
+        bail!("not every shard has a leader after {READY_TIMEOUT:?}")
     }
 
     /// Messages in the queue.
@@ -424,7 +426,7 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// The shards that a queue node leads, as far as this client knows.
-    pub fn led_by(&self, admin: &QueueClient, name: &str) -> Vec<u32> {
+    pub fn shards_led_by(&self, admin: &QueueClient, name: &str) -> Vec<u32> {
         let address = queue_id(name).and_then(|id| self.clients.get(&id));
         let view = admin.view();
         let mut leaders = view.leaders();
@@ -435,18 +437,22 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Waits until the queue is empty. What waits because a next hop may have taken it already (its connection ended
     /// after the final dot) is told to go on: nobody wants to wait half an hour here. Returns how many that were.
-    pub async fn drained(&mut self, admin: &QueueClient, within: Duration) -> Result<usize> {
+    pub async fn wait_until_drained(
+        &mut self,
+        admin: &QueueClient,
+        within: Duration,
+    ) -> Result<usize> {
         let until = Instant::now() + within;
         let (mut unsure, mut empty) = (0, 0);
         loop {
-            self.all_run()?;
+            self.check_all_running()?;
             // What is committed is counted once it is applied: one look may come before the last of it.
             let summary = admin.admin().summary(10).await;
             empty = match summary.is_ok_and(|s| s.messages == 0) {
                 true => empty + 1,
                 false => 0,
             };
-            if empty == EMPTY_LOOKS {
+            if empty == EMPTY_POLLS {
                 return Ok(unsure);
             }
             let filter = ItemFilter {

@@ -9,23 +9,23 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context, Result, ensure};
 
 /// The first group id; nobody's on a usual machine.
-pub const FIRST_GROUP: u32 = 54_000;
+pub const BASE_GID: u32 = 54_000;
 
-static MADE: AtomicU32 = AtomicU32::new(0);
+static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
 /// A node that is cut off; dropped, it is whole again.
-pub struct Cut {
+pub struct Partition {
     table: String,
 }
 
-impl Cut {
+impl Partition {
     /// Nothing passes between the node that runs under `group` and listens for its peers on `port`, and those that
     /// listen on `others`. Needs root and the package nftables.
     ///
     /// # Errors
     /// What `nft` says.
-    pub fn off(group: u32, port: u16, others: &[u16]) -> Result<Cut> {
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
+    pub fn isolate(group: u32, port: u16, others: &[u16]) -> Result<Partition> {
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let table = format!("postroad_{}_{number}", std::process::id());
         let others: Vec<String> = others.iter().map(u16::to_string).collect();
         let others = others.join(", ");
@@ -35,11 +35,11 @@ impl Cut {
              oif lo meta skgid {group} tcp sport {port} drop\n\
              oif lo meta skgid != {group} tcp dport {port} drop\n}}\n}}\n"
         ))?;
-        Ok(Cut { table })
+        Ok(Partition { table })
     }
 }
 
-impl Drop for Cut {
+impl Drop for Partition {
     fn drop(&mut self) {
         if let Err(error) = nft(&format!("delete table inet {}\n", self.table)) {
             eprintln!("a packet filter stays behind: {error:#}");

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use mail::Digest;
 
 use super::client::{Attempt, Client, Outcome};
-use super::sink::{Copy, Sink};
+use super::sink::{ReceivedMessage, Sink};
 
 /// A settle is flushed after 5 ms and waits for an election at most: a delivery node that lived longer than this after a
 /// next hop's 250 has no excuse for a second delivery.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// What a process wrote into a socket before it was killed can be read so much later.
-const IN_THE_SOCKET: Duration = Duration::from_secs(2);
+const SOCKET_LAG: Duration = Duration::from_secs(2);
 
 /// The end of a delivery node that was killed.
 #[derive(Clone, Debug)]
-pub struct Killed {
+pub struct KilledNode {
     /// What it called itself in EHLO.
     pub hostname: String,
     /// When.
@@ -77,7 +77,7 @@ impl Tally {
     }
 
     /// Panics when there is a fault.
-    pub fn must_hold(&self) {
+    pub fn assert_ok(&self) {
         if let Some(fault) = self.fault() {
             panic!("{fault}");
         }
@@ -85,8 +85,8 @@ impl Tally {
 }
 
 /// Judges a client's messages.
-pub fn judge(client: &Client, sinks: &[&Sink], killed: &[Killed]) -> Tally {
-    let mut copies: HashMap<u64, Vec<Copy>> = HashMap::new();
+pub fn judge(client: &Client, sinks: &[&Sink], killed: &[KilledNode]) -> Tally {
+    let mut copies: HashMap<u64, Vec<ReceivedMessage>> = HashMap::new();
     for sink in sinks {
         for (id, more) in sink.copies() {
             copies.entry(id).or_default().extend(more);
@@ -98,30 +98,30 @@ pub fn judge(client: &Client, sinks: &[&Sink], killed: &[Killed]) -> Tally {
     };
     for (id, attempts) in client.ledger.attempts() {
         let own = copies.remove(&id).unwrap_or_default();
-        one(&mut tally, id, &attempts, &own, client, killed);
+        tally_message(&mut tally, id, &attempts, &own, client, killed);
     }
     // A client that was stopped sends no more; what it never sent cannot come. Ids of other clients are not its business.
     tally
 }
 
-fn one(
+fn tally_message(
     tally: &mut Tally,
     id: u64,
     attempts: &[Attempt],
-    copies: &[Copy],
+    copies: &[ReceivedMessage],
     client: &Client,
-    killed: &[Killed],
+    killed: &[KilledNode],
 ) {
     let count = |outcome: Outcome| attempts.iter().filter(|a| a.outcome == outcome).count();
     let (acked, unknown) = (count(Outcome::Acked), count(Outcome::Unknown));
     tally.acked += acked;
     tally.unknown += unknown;
     let sent = client.load.message(id);
-    let mut by_message: BTreeMap<String, Vec<&Copy>> = BTreeMap::new();
+    let mut by_message: BTreeMap<String, Vec<&ReceivedMessage>> = BTreeMap::new();
     for copy in copies {
-        match arrived_as(copy, &sent) {
+        match verify_copy(copy, &sent) {
             Ok(ulid) => by_message.entry(ulid).or_default().push(copy),
-            Err(why) => tally.damaged.push(format!("{id}: {why}")),
+            Err(reason) => tally.damaged.push(format!("{id}: {reason}")),
         }
     }
     // A copy of another attempt is no excuse for the one that got 250.
@@ -141,8 +141,8 @@ fn one(
         same.sort_by_key(|copy| copy.at);
         for copy in same.iter().take(same.len() - 1) {
             let excuse = killed.iter().any(|k| {
-                k.hostname == copy.by
-                    && copy.at <= k.at + IN_THE_SOCKET
+                k.hostname == copy.ehlo_name
+                    && copy.at <= k.at + SOCKET_LAG
                     && k.at.saturating_duration_since(copy.at) < SETTLE_TIME
             });
             match excuse {
@@ -150,7 +150,7 @@ fn one(
                 false => tally.unexplained.push(format!(
                     "{id} ({ulid}): delivered {} times, first by {}, then {:?} later",
                     same.len(),
-                    copy.by,
+                    copy.ehlo_name,
                     same.last().map(|last| last.at - copy.at)
                 )),
             }
@@ -159,14 +159,14 @@ fn one(
 }
 
 /// The ULID in the trace field, when after that one field come just the octets that were sent.
-fn arrived_as(copy: &Copy, sent: &[u8]) -> Result<String, String> {
-    let part = |octets: Range<usize>| {
+fn verify_copy(copy: &ReceivedMessage, sent: &[u8]) -> Result<String, String> {
+    let part = |range: Range<usize>| {
         let part = copy
-            .begin
-            .get(octets.start..octets.end.min(copy.begin.len()));
+            .prefix
+            .get(range.start..range.end.min(copy.prefix.len()));
         String::from_utf8_lossy(part.unwrap_or_default())
     };
-    if copy.rest != (sent.len(), Digest::of(sent)) {
+    if copy.rest != (sent.len(), Digest::compute(sent)) {
         return Err(format!(
             "{} octets after its trace field for {} sent, or others: {}",
             copy.rest.0,

@@ -28,9 +28,9 @@ pub mod sink;
 
 pub use client::{Client, Ledger, Load};
 pub use cluster::{Cluster, Spec};
-pub use cut::Cut;
+pub use cut::Partition;
 pub use judge::judge;
-pub use sink::{Judge, Sink, Verdict};
+pub use sink::{Sink, Verdict, VerdictFn};
 
 /// `full` where the environment says `SIZE=full`, else `small`, which is what CI has time for.
 pub fn size<T>(small: T, full: T) -> T {

@@ -8,8 +8,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 /// What a node answers to GET.
-pub(super) async fn ask(port: u16, path: &str) -> Result<String> {
-    let asked = async {
+pub(super) async fn http_get(port: u16, path: &str) -> Result<String> {
+    let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
@@ -18,7 +18,7 @@ pub(super) async fn ask(port: u16, path: &str) -> Result<String> {
         stream.read_to_string(&mut answer).await?;
         Ok(answer)
     };
-    tokio::time::timeout(Duration::from_secs(5), asked).await?
+    tokio::time::timeout(Duration::from_secs(5), exchange).await?
 }
 
 /// Listens on a free port. Somebody may take one between the look and the bind: then it is another.

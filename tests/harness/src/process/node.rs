@@ -11,9 +11,9 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Of a log that is printed when a test fails, octets.
-const LOG_SHOWN: u64 = 12_000;
+const LOG_TAIL_BYTES: u64 = 12_000;
 /// Between two looks at whether a process ended.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A process that runs, or ran; killed when dropped.
 pub struct Process {
@@ -129,15 +129,15 @@ impl Process {
                 "{} did not end in {within:?}",
                 self.name
             );
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Fails when it ended by itself, with what it said last.
-    pub fn runs(&mut self) -> Result<()> {
+    pub fn check_running(&mut self) -> Result<()> {
         match self.ended()? {
             None => Ok(()),
-            Some(status) => bail!("{} ended: {status}\n{}", self.name, self.said()),
+            Some(status) => bail!("{} ended: {status}\n{}", self.name, self.log_tail()),
         }
     }
 
@@ -154,11 +154,11 @@ impl Process {
     }
 
     /// The end of its log.
-    pub fn said(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let mut text = Vec::new();
         if let Ok(mut file) = File::open(&self.log) {
             let length = file.metadata().map_or(0, |m| m.len());
-            let _ = file.seek(SeekFrom::Start(length.saturating_sub(LOG_SHOWN)));
+            let _ = file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)));
             let _ = file.read_to_end(&mut text);
         }
         String::from_utf8_lossy(&text).into_owned()
@@ -174,7 +174,7 @@ impl Drop for Process {
                 "---- {}{} ----\n{}",
                 self.name,
                 ended.unwrap_or_default(),
-                self.said()
+                self.log_tail()
             );
         }
     }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 const BLOCK: usize = 4096;
 /// Octets of a record's header; the payload follows.
-pub const HEADER: usize = 48;
+pub const HEADER_BYTES: usize = 48;
 
 /// A record of a segment.
 #[derive(Clone, Debug)]
@@ -34,8 +34,8 @@ impl Record {
     }
 
     /// An octet of the body in it, which has a hundred and more.
-    pub fn in_body(&self) -> usize {
-        self.offset + HEADER + self.payload - 100
+    pub fn body_offset(&self) -> usize {
+        self.offset + HEADER_BYTES + self.payload - 100
     }
 
     /// The collector wrote its segment, which is no part of the Raft log.
@@ -59,7 +59,7 @@ pub fn records(data: &Path) -> Result<Vec<Record>> {
     files.sort();
     let mut all = Vec::new();
     for file in files {
-        match of_segment(&file, &mut all) {
+        match read_segment(&file, &mut all) {
             // A running node has collected it since the listing.
             Err(_) if !file.exists() => {}
             result => result?,
@@ -68,16 +68,16 @@ pub fn records(data: &Path) -> Result<Vec<Record>> {
     Ok(all)
 }
 
-fn of_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
-    let octets = std::fs::read(file)?;
+fn read_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
+    let data = std::fs::read(file)?;
     let number = |at: usize| -> Result<u32> {
-        let bytes = octets.get(at..at + 4).context("a header is whole")?;
+        let bytes = data.get(at..at + 4).context("a header is whole")?;
         Ok(u32::from_le_bytes(bytes.try_into()?))
     };
     let segment = number(16)?;
     let mut at = BLOCK;
-    while octets.len() >= at + HEADER {
-        let (kind, version) = (octets[at + 4], octets[at + 6]);
+    while data.len() >= at + HEADER_BYTES {
+        let (kind, version) = (data[at + 4], data[at + 6]);
         if version != 1 || number(at + 8)? != segment {
             break;
         }
@@ -95,7 +95,7 @@ fn of_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
             offset: at,
             payload,
         });
-        at += HEADER + payload;
+        at += HEADER_BYTES + payload;
         if kind == 9 {
             at = at.next_multiple_of(BLOCK);
         }
@@ -104,7 +104,7 @@ fn of_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
 }
 
 /// Turns over one bit of a file. Twice is as if nothing had been.
-pub fn flip(file: &Path, at: usize) -> Result<()> {
+pub fn flip_bit(file: &Path, at: usize) -> Result<()> {
     use std::os::unix::fs::FileExt;
     let open = std::fs::File::options().read(true).write(true).open(file)?;
     let mut byte = [0];

@@ -13,19 +13,19 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 /// Of each message so many octets are kept: its header and a little more.
-const BEGIN_OCTETS_MAX: usize = 2048;
+const PREFIX_BYTES_MAX: usize = 2048;
 
 /// One message that was accepted; not all of it, for a test may let more pass than there is memory.
 #[derive(Clone, Debug)]
-pub struct Copy {
+pub struct ReceivedMessage {
     /// When; just before the 250.
     pub at: Instant,
     /// Who brought it (EHLO).
-    pub by: String,
+    pub ehlo_name: String,
     /// To whom.
     pub to: Vec<String>,
     /// Its first octets, dots taken away.
-    pub begin: Vec<u8>,
+    pub prefix: Vec<u8>,
     /// Where its first header field is, or the second if the first is `Authentication-Results`.
     pub trace: Range<usize>,
     /// How many octets come after that field, and their digest.
@@ -42,26 +42,26 @@ pub enum Verdict {
 }
 
 /// Says what to answer to the final dot of the message with an id.
-pub type Judge = Box<dyn Fn(u64) -> Verdict + Send + Sync>;
+pub type VerdictFn = Box<dyn Fn(u64) -> Verdict + Send + Sync>;
 
 #[derive(Default)]
-struct Kept {
-    copies: HashMap<u64, Vec<Copy>>,
+struct SinkLog {
+    copies: HashMap<u64, Vec<ReceivedMessage>>,
     deferred: HashMap<u64, Vec<Instant>>,
-    strange: Vec<String>,
+    unidentified: Vec<String>,
     stalled: usize,
 }
 
 struct Shared {
-    kept: Mutex<Kept>,
-    judge: Judge,
+    log: Mutex<SinkLog>,
+    judge: VerdictFn,
     pause: Duration,
     stall: Option<String>,
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, SinkLog> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -82,7 +82,7 @@ impl Sink {
     }
 
     /// Answers each message's final dot as `judge` says of its id, after `pause`.
-    pub async fn with(judge: Judge, pause: Duration) -> Result<Sink> {
+    pub async fn with(judge: VerdictFn, pause: Duration) -> Result<Sink> {
         Sink::listen(LOOPBACK, judge, pause, None).await
     }
 
@@ -92,7 +92,7 @@ impl Sink {
     }
 
     /// Answers as `judge` says at another of this machine's addresses.
-    pub async fn judging_at(address: IpAddr, judge: Judge) -> Result<Sink> {
+    pub async fn judging_at(address: IpAddr, judge: VerdictFn) -> Result<Sink> {
         Sink::listen(address, judge, Duration::ZERO, None).await
     }
 
@@ -104,7 +104,7 @@ impl Sink {
 
     async fn listen(
         address: IpAddr,
-        judge: Judge,
+        judge: VerdictFn,
         pause: Duration,
         stall: Option<String>,
     ) -> Result<Sink> {
@@ -114,7 +114,7 @@ impl Sink {
         };
         let port = listener.local_addr()?.port();
         let shared = Arc::new(Shared {
-            kept: Mutex::default(),
+            log: Mutex::default(),
             judge,
             pause,
             stall,
@@ -124,27 +124,27 @@ impl Sink {
             while let Ok((stream, _)) = listener.accept().await {
                 let shared = of.clone();
                 // A connection that breaks is the other side's business: the message stays there.
-                tokio::spawn(async move { converse(stream, &shared).await.ok() });
+                tokio::spawn(async move { serve_connection(stream, &shared).await.ok() });
             }
         });
         Ok(Sink { shared, task, port })
     }
 
     /// What was accepted, by id.
-    pub fn copies(&self) -> HashMap<u64, Vec<Copy>> {
+    pub fn copies(&self) -> HashMap<u64, Vec<ReceivedMessage>> {
         self.shared.lock().copies.clone()
     }
 
     /// When a message was first accepted.
-    pub fn first(&self, id: u64) -> Option<Instant> {
-        let kept = self.shared.lock();
-        kept.copies.get(&id).and_then(|c| c.first()).map(|c| c.at)
+    pub fn first_accepted_at(&self, id: u64) -> Option<Instant> {
+        let log = self.shared.lock();
+        log.copies.get(&id).and_then(|c| c.first()).map(|c| c.at)
     }
 
     /// When a message was told to come again.
     pub fn deferred(&self, id: u64) -> Vec<Instant> {
-        let kept = self.shared.lock();
-        kept.deferred.get(&id).cloned().unwrap_or_default()
+        let log = self.shared.lock();
+        log.deferred.get(&id).cloned().unwrap_or_default()
     }
 
     /// How many different messages were accepted.
@@ -158,8 +158,8 @@ impl Sink {
     }
 
     /// What came and had no id: nobody sent it.
-    pub fn strange(&self) -> Vec<String> {
-        self.shared.lock().strange.clone()
+    pub fn unidentified(&self) -> Vec<String> {
+        self.shared.lock().unidentified.clone()
     }
 }
 
@@ -169,7 +169,7 @@ impl Drop for Sink {
     }
 }
 
-async fn converse(stream: TcpStream, shared: &Shared) -> Result<()> {
+async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
     stream.set_nodelay(true)?;
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::with_capacity(64 << 10, read);
@@ -203,8 +203,8 @@ async fn converse(stream: TcpStream, shared: &Shared) -> Result<()> {
             }
             "DATA" => {
                 write.write_all(b"354 go on\r\n").await?;
-                let octets = content(&mut read).await?;
-                take(shared, &by, std::mem::take(&mut to), octets).await
+                let bytes = content(&mut read).await?;
+                record_message(shared, &by, std::mem::take(&mut to), bytes).await
             }
             "QUIT" => {
                 write.write_all(b"221 2.0.0 bye\r\n").await?;
@@ -234,51 +234,56 @@ async fn content(read: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Result
     }
 }
 
-async fn take(shared: &Shared, by: &str, to: Vec<String>, octets: Vec<u8>) -> &'static str {
-    let Some(id) = id_of(&octets) else {
-        let text = String::from_utf8_lossy(octets.get(..2000).unwrap_or(&octets)).into_owned();
-        shared.lock().strange.push(text);
+async fn record_message(
+    shared: &Shared,
+    by: &str,
+    to: Vec<String>,
+    bytes: Vec<u8>,
+) -> &'static str {
+    let Some(id) = id_of(&bytes) else {
+        let text = String::from_utf8_lossy(bytes.get(..2000).unwrap_or(&bytes)).into_owned();
+        shared.lock().unidentified.push(text);
         return "250 2.0.0 strange\r\n";
     };
-    let results = match octets.starts_with(b"Authentication-Results: ") {
-        true => first_field(&octets),
+    let results = match bytes.starts_with(b"Authentication-Results: ") {
+        true => first_field_len(&bytes),
         false => 0,
     };
-    let trace = results..results + first_field(&octets[results..]);
-    let rest = octets.get(trace.end..).unwrap_or_default();
-    let rest = (rest.len(), Digest::of(rest));
+    let trace = results..results + first_field_len(&bytes[results..]);
+    let rest = bytes.get(trace.end..).unwrap_or_default();
+    let rest = (rest.len(), Digest::compute(rest));
     let verdict = (shared.judge)(id);
     tokio::time::sleep(shared.pause).await;
-    let mut kept = shared.lock();
+    let mut log = shared.lock();
     let at = Instant::now();
     if verdict == Verdict::Defer {
-        kept.deferred.entry(id).or_default().push(at);
+        log.deferred.entry(id).or_default().push(at);
         return "451 4.7.1 come again\r\n";
     }
-    let copy = Copy {
+    let copy = ReceivedMessage {
         at,
-        by: by.to_owned(),
+        ehlo_name: by.to_owned(),
         to,
-        begin: octets[..octets.len().min(BEGIN_OCTETS_MAX)].to_vec(),
+        prefix: bytes[..bytes.len().min(PREFIX_BYTES_MAX)].to_vec(),
         trace,
         rest,
     };
-    kept.copies.entry(id).or_default().push(copy);
+    log.copies.entry(id).or_default().push(copy);
     "250 2.0.0 taken\r\n"
 }
 
 /// Octets of the first header field, with the lines that it is folded into.
-fn first_field(octets: &[u8]) -> usize {
-    let mut lines = octets.split_inclusive(|octet| *octet == b'\n');
+fn first_field_len(bytes: &[u8]) -> usize {
+    let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
     let first = lines.next().map_or(0, <[u8]>::len);
     let folded = lines.take_while(|line| line.starts_with(b" ") || line.starts_with(b"\t"));
     first + folded.map(<[u8]>::len).sum::<usize>()
 }
 
 /// The number in the X-Id field.
-fn id_of(octets: &[u8]) -> Option<u64> {
+fn id_of(bytes: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"\nX-Id: ";
-    let header = octets.get(..octets.len().min(4096))?;
+    let header = bytes.get(..bytes.len().min(4096))?;
     let at = header.windows(FIELD.len()).position(|w| w == FIELD)?;
     let rest = header.get(at + FIELD.len()..)?;
     let end = rest.iter().position(|b| *b == b'\r')?;

@@ -15,10 +15,10 @@ use anyhow::{Context, Result};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use session::{Next, Session};
+use session::{Action, Session};
 
 /// Who is silent for longer has gone.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How the provider behaves.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub struct Rules {
     /// The mailbox that it may use.
     pub mailbox: String,
     /// The token endpoint works; otherwise it says 503.
-    pub gives_tokens: bool,
+    pub issues_tokens: bool,
     /// How long a token lives.
     pub token_life: Duration,
     /// The application has the permission `SMTP.SendAsApp`, with an administrator's consent.
@@ -42,7 +42,7 @@ impl Default for Rules {
         Rules {
             client_secret: "example-secret".into(),
             mailbox: "relay@example.com".into(),
-            gives_tokens: true,
+            issues_tokens: true,
             token_life: Duration::from_secs(3599),
             consent: true,
             recipients_left: 10_000,
@@ -72,7 +72,7 @@ pub struct Provider {
     pub smtp: SocketAddr,
     /// Where it gives tokens, over HTTPS and at any path.
     pub tokens: SocketAddr,
-    office: Arc<Office>,
+    shared: Arc<SharedState>,
 }
 
 impl Provider {
@@ -91,39 +91,39 @@ impl Provider {
             .with_no_client_auth()
             .with_single_cert(vec![made.cert.der().clone()], key)?;
 
-        let (taken, messages) = channel();
-        let office = Arc::new(Office {
+        let (accepted, messages) = channel();
+        let shared = Arc::new(SharedState {
             rules: Mutex::new(rules),
             issued: Mutex::default(),
-            taken,
+            accepted,
             tls: Arc::new(tls),
         });
         let provider = Provider {
             certificate: made.cert.pem(),
-            smtp: listen(smtp, &office, take_mail)?,
-            tokens: listen(tokens, &office, give_tokens)?,
-            office,
+            smtp: listen(smtp, &shared, serve_smtp)?,
+            tokens: listen(tokens, &shared, serve_token_request)?,
+            shared,
         };
         Ok((provider, messages))
     }
 
     /// How it behaves, to be changed.
     pub fn rules(&self) -> MutexGuard<'_, Rules> {
-        self.office.rules()
+        self.shared.rules()
     }
 }
 
 /// What both servers know.
 #[derive(Debug)]
-struct Office {
+struct SharedState {
     rules: Mutex<Rules>,
     /// Tokens, and when they end.
     issued: Mutex<HashMap<String, Instant>>,
-    taken: Sender<Message>,
+    accepted: Sender<Message>,
     tls: Arc<ServerConfig>,
 }
 
-impl Office {
+impl SharedState {
     fn rules(&self) -> MutexGuard<'_, Rules> {
         self.rules.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -136,7 +136,7 @@ impl Office {
         token
     }
 
-    fn is_good(&self, token: &str) -> bool {
+    fn is_token_valid(&self, token: &str) -> bool {
         let issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
         issued.get(token).is_some_and(|end| Instant::now() < *end)
     }
@@ -150,60 +150,60 @@ impl Office {
 /// Serves each connection in a thread of its own.
 fn listen(
     address: &str,
-    office: &Arc<Office>,
-    serve: fn(TcpStream, &Office) -> io::Result<()>,
+    shared: &Arc<SharedState>,
+    serve: fn(TcpStream, &SharedState) -> io::Result<()>,
 ) -> Result<SocketAddr> {
     let listener =
         TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     let bound = listener.local_addr()?;
-    let office = Arc::clone(office);
+    let shared = Arc::clone(shared);
     std::thread::spawn(move || {
         for socket in listener.incoming().flatten() {
-            let office = Arc::clone(&office);
+            let shared = Arc::clone(&shared);
             std::thread::spawn(move || {
                 // Who breaks a connection off is served no further, and others are.
                 let _ = socket
-                    .set_read_timeout(Some(SILENCE_MAX))
-                    .and_then(|()| serve(socket, &office));
+                    .set_read_timeout(Some(READ_TIMEOUT))
+                    .and_then(|()| serve(socket, &shared));
             });
         }
     });
     Ok(bound)
 }
 
-fn give_tokens(socket: TcpStream, office: &Office) -> io::Result<()> {
-    let mut stream = BufReader::new(office.secure(socket)?);
-    let answer = tokens::answer(&mut stream, office)?;
+fn serve_token_request(socket: TcpStream, shared: &SharedState) -> io::Result<()> {
+    let mut stream = BufReader::new(shared.secure(socket)?);
+    let answer = tokens::answer(&mut stream, shared)?;
     stream.get_mut().write_all(answer.as_bytes())?;
     stream.get_mut().conn.send_close_notify();
     stream.get_mut().flush()
 }
 
-fn take_mail(mut socket: TcpStream, office: &Office) -> io::Result<()> {
+fn serve_smtp(mut socket: TcpStream, shared: &SharedState) -> io::Result<()> {
     let mut session = Session::new();
     socket.write_all(b"220 provider.example ESMTP ready\r\n")?;
-    if converse(&mut socket, &mut session, office)? {
-        converse(&mut office.secure(socket)?, &mut session, office)?;
+    if run_dialogue(&mut socket, &mut session, shared)? {
+        run_dialogue(&mut shared.secure(socket)?, &mut session, shared)?;
     }
     Ok(())
 }
 
 /// Speaks SMTP until the client wants TLS (true) or goes.
-fn converse(
+fn run_dialogue(
     stream: &mut (impl Read + Write),
     session: &mut Session,
-    office: &Office,
+    shared: &SharedState,
 ) -> io::Result<bool> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     while stream.read_line(&mut line)? > 0 {
-        let next = session.line(line.trim_end_matches(['\r', '\n']), office);
+        let next = session.line(line.trim_end_matches(['\r', '\n']), shared);
         line.clear();
         let (reply, goes_on) = match next {
-            Next::Listen => continue,
-            Next::Say(reply) => (reply, None),
-            Next::BeginTls => ("220 2.0.0 SMTP server ready".into(), Some(true)),
-            Next::End => (
+            Action::ReadLine => continue,
+            Action::Reply(reply) => (reply, None),
+            Action::BeginTls => ("220 2.0.0 SMTP server ready".into(), Some(true)),
+            Action::End => (
                 "221 2.0.0 Service closing transmission channel".into(),
                 Some(false),
             ),

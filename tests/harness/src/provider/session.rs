@@ -3,15 +3,15 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use super::{Message, Office};
+use super::{Message, SharedState};
 
 /// What follows a line of the client.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum Action {
     /// Its next line.
-    Listen,
+    ReadLine,
     /// A reply.
-    Say(String),
+    Reply(String),
     /// 220, and the handshake.
     BeginTls,
     /// 221.
@@ -22,7 +22,7 @@ pub(super) enum Next {
 #[derive(Debug)]
 pub(super) struct Session {
     secured: bool,
-    state: State,
+    state: SessionState,
     /// The token and the mailbox of who logged in.
     login: Option<(String, String)>,
     from: String,
@@ -30,7 +30,7 @@ pub(super) struct Session {
 }
 
 #[derive(Debug)]
-enum State {
+enum SessionState {
     Commands,
     /// The token comes next.
     Login,
@@ -41,34 +41,34 @@ impl Session {
     pub(super) fn new() -> Session {
         Session {
             secured: false,
-            state: State::Commands,
+            state: SessionState::Commands,
             login: None,
             from: String::new(),
             to: Vec::new(),
         }
     }
 
-    pub(super) fn line(&mut self, line: &str, office: &Office) -> Next {
+    pub(super) fn line(&mut self, line: &str, shared: &SharedState) -> Action {
         match &mut self.state {
-            State::Commands => self.command(line, office),
-            State::Login => {
-                self.state = State::Commands;
-                self.log_in(line, office)
+            SessionState::Commands => self.command(line, shared),
+            SessionState::Login => {
+                self.state = SessionState::Commands;
+                self.log_in(line, shared)
             }
-            State::Content(content) if line != "." => {
+            SessionState::Content(content) if line != "." => {
                 content.push_str(line.strip_prefix('.').unwrap_or(line));
                 content.push('\n');
-                Next::Listen
+                Action::ReadLine
             }
-            State::Content(content) => {
+            SessionState::Content(content) => {
                 let content = std::mem::take(content);
-                self.state = State::Commands;
-                self.take(content, office)
+                self.state = SessionState::Commands;
+                self.accept_message(content, shared)
             }
         }
     }
 
-    fn command(&mut self, line: &str, office: &Office) -> Next {
+    fn command(&mut self, line: &str, shared: &SharedState) -> Action {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         match verb.to_ascii_uppercase().as_str() {
             "EHLO" => {
@@ -76,58 +76,60 @@ impl Session {
                     true => "AUTH LOGIN XOAUTH2",
                     false => "STARTTLS",
                 };
-                say(&format!(
+                reply_with(&format!(
                     "250-provider.example\r\n250-SIZE 157286400\r\n250-PIPELINING\r\n250-ENHANCEDSTATUSCODES\r\n\
                      250-8BITMIME\r\n250-SMTPUTF8\r\n250 {offered}"
                 ))
             }
             "STARTTLS" if !self.secured => {
                 self.secured = true;
-                Next::BeginTls
+                Action::BeginTls
             }
-            "AUTH" if !self.secured => say("530 5.7.0 Must issue a STARTTLS command first"),
+            "AUTH" if !self.secured => reply_with("530 5.7.0 Must issue a STARTTLS command first"),
             "AUTH" => match rest.split_once(' ').unwrap_or((rest, "")) {
                 (mechanism, "") if mechanism.eq_ignore_ascii_case("XOAUTH2") => {
-                    self.state = State::Login;
-                    say("334 ")
+                    self.state = SessionState::Login;
+                    reply_with("334 ")
                 }
                 (mechanism, response) if mechanism.eq_ignore_ascii_case("XOAUTH2") => {
-                    self.log_in(response, office)
+                    self.log_in(response, shared)
                 }
-                _ => say("550 5.7.30 Basic authentication is not supported for Client Submission."),
+                _ => reply_with(
+                    "550 5.7.30 Basic authentication is not supported for Client Submission.",
+                ),
             },
-            "MAIL" if !self.is_logged_in(office) => {
-                say("530 5.7.57 Client not authenticated to send mail.")
+            "MAIL" if !self.is_logged_in(shared) => {
+                reply_with("530 5.7.57 Client not authenticated to send mail.")
             }
             "MAIL" => {
                 self.from = address(rest);
                 self.to.clear();
-                say("250 2.1.0 Sender OK")
+                reply_with("250 2.1.0 Sender OK")
             }
             "RCPT" => {
                 self.to.push(address(rest));
-                say("250 2.1.5 Recipient OK")
+                reply_with("250 2.1.5 Recipient OK")
             }
-            "DATA" if self.to.is_empty() => say("503 5.5.2 Need rcpt command"),
+            "DATA" if self.to.is_empty() => reply_with("503 5.5.2 Need rcpt command"),
             "DATA" => {
-                self.state = State::Content(String::new());
-                say("354 Start mail input; end with <CRLF>.<CRLF>")
+                self.state = SessionState::Content(String::new());
+                reply_with("354 Start mail input; end with <CRLF>.<CRLF>")
             }
-            "RSET" | "NOOP" => say("250 2.0.0 OK"),
-            "QUIT" => Next::End,
-            _ => say("500 5.3.3 Unrecognized command"),
+            "RSET" | "NOOP" => reply_with("250 2.0.0 OK"),
+            "QUIT" => Action::End,
+            _ => reply_with("500 5.3.3 Unrecognized command"),
         }
     }
 
     /// The token may end while a session stands.
-    fn is_logged_in(&self, office: &Office) -> bool {
+    fn is_logged_in(&self, shared: &SharedState) -> bool {
         self.login
             .as_ref()
-            .is_some_and(|(token, _)| office.is_good(token))
+            .is_some_and(|(token, _)| shared.is_token_valid(token))
     }
 
     /// `user=MAILBOX^Aauth=Bearer TOKEN^A^A`, in base64.
-    fn log_in(&mut self, response: &str, office: &Office) -> Next {
+    fn log_in(&mut self, response: &str, shared: &SharedState) -> Action {
         let text = BASE64_STANDARD.decode(response).unwrap_or_default();
         let text = String::from_utf8(text).unwrap_or_default();
         let mut fields = text.split('\u{1}');
@@ -136,25 +138,25 @@ impl Session {
             .next()
             .and_then(|field| field.strip_prefix("auth=Bearer "));
         let (Some(mailbox), Some(token)) = (mailbox, token) else {
-            return say("501 5.5.4 Invalid arguments");
+            return reply_with("501 5.5.4 Invalid arguments");
         };
         let allowed = {
-            let rules = office.rules();
+            let rules = shared.rules();
             rules.consent && rules.mailbox == mailbox
         };
-        if !allowed || !office.is_good(token) {
-            return say("535 5.7.3 Authentication unsuccessful");
+        if !allowed || !shared.is_token_valid(token) {
+            return reply_with("535 5.7.3 Authentication unsuccessful");
         }
         self.login = Some((token.into(), mailbox.into()));
-        say("235 2.7.0 Authentication successful")
+        reply_with("235 2.7.0 Authentication successful")
     }
 
-    fn take(&mut self, content: String, office: &Office) -> Next {
+    fn accept_message(&mut self, content: String, shared: &SharedState) -> Action {
         let to = std::mem::take(&mut self.to);
         {
-            let mut rules = office.rules();
+            let mut rules = shared.rules();
             let Some(left) = rules.recipients_left.checked_sub(to.len()) else {
-                return say(
+                return reply_with(
                     "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException",
                 );
             };
@@ -170,16 +172,16 @@ impl Session {
             to,
             content,
         };
-        match office.taken.send(message) {
-            Ok(()) => say("250 2.0.0 OK"),
+        match shared.accepted.send(message) {
+            Ok(()) => reply_with("250 2.0.0 OK"),
             // Nobody reads any more what was taken.
-            Err(_) => say("432 4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded"),
+            Err(_) => reply_with("432 4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded"),
         }
     }
 }
 
-fn say(reply: &str) -> Next {
-    Next::Say(reply.into())
+fn reply_with(reply: &str) -> Action {
+    Action::Reply(reply.into())
 }
 
 /// What stands between the angle brackets.

@@ -4,13 +4,13 @@ use std::io::{self, BufRead, Read};
 
 use serde_json::json;
 
-use super::Office;
+use super::SharedState;
 
 /// A request is a few hundred octets long.
-const BODY_OCTETS_MAX: u64 = 64 * 1024;
+const BODY_BYTES_MAX: u64 = 64 * 1024;
 
 /// Reads a request, and gives the whole answer.
-pub(super) fn answer(stream: &mut impl BufRead, office: &Office) -> io::Result<String> {
+pub(super) fn answer(stream: &mut impl BufRead, shared: &SharedState) -> io::Result<String> {
     let mut head = Vec::new();
     let mut line = String::new();
     while stream.read_line(&mut line)? > 0 && !line.trim_end().is_empty() {
@@ -24,11 +24,11 @@ pub(super) fn answer(stream: &mut impl BufRead, office: &Office) -> io::Result<S
         length.trim().parse().ok()
     });
     let mut body = String::new();
-    let length = length.unwrap_or(0).min(BODY_OCTETS_MAX);
+    let length = length.unwrap_or(0).min(BODY_BYTES_MAX);
     stream.take(length).read_to_string(&mut body)?;
-    Ok(match judge(&body, office) {
+    Ok(match authorize(&body, shared) {
         Ok(token) => {
-            let life = office.rules().token_life.as_secs();
+            let life = shared.rules().token_life.as_secs();
             let answer = json!({"token_type": "Bearer", "expires_in": life, "access_token": token});
             response("200 OK", &answer.to_string())
         }
@@ -36,12 +36,12 @@ pub(super) fn answer(stream: &mut impl BufRead, office: &Office) -> io::Result<S
     })
 }
 
-fn judge(body: &str, office: &Office) -> Result<String, String> {
+fn authorize(body: &str, shared: &SharedState) -> Result<String, String> {
     let refused = |status: &str, error: &str, text: &str| {
         let answer = json!({"error": error, "error_description": text});
         Err(response(status, &answer.to_string()))
     };
-    if !office.rules().gives_tokens {
+    if !shared.rules().issues_tokens {
         return Err(response("503 Service Unavailable", ""));
     }
     if field(body, "grant_type").as_deref() != Some("client_credentials") {
@@ -52,11 +52,11 @@ fn judge(body: &str, office: &Office) -> Result<String, String> {
         let text = "AADSTS70011: The provided value for the input parameter 'scope' is not valid.";
         return refused("400 Bad Request", "invalid_scope", text);
     }
-    if field(body, "client_secret") != Some(office.rules().client_secret.clone()) {
+    if field(body, "client_secret") != Some(shared.rules().client_secret.clone()) {
         let text = "AADSTS7000215: Invalid client secret provided.";
         return refused("401 Unauthorized", "invalid_client", text);
     }
-    Ok(office.issue())
+    Ok(shared.issue())
 }
 
 fn response(status: &str, body: &str) -> String {
@@ -71,15 +71,15 @@ fn field(body: &str, name: &str) -> Option<String> {
     let pairs = body.split('&').filter_map(|pair| pair.split_once('='));
     let (_, value) = pairs.into_iter().find(|(key, _)| *key == name)?;
     let mut text = Vec::new();
-    let mut octets = value.bytes();
-    while let Some(octet) = octets.next() {
-        text.push(match octet {
+    let mut bytes = value.bytes();
+    while let Some(byte) = bytes.next() {
+        text.push(match byte {
             b'+' => b' ',
             b'%' => {
-                let digits = [octets.next()?, octets.next()?];
+                let digits = [bytes.next()?, bytes.next()?];
                 u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?
             }
-            octet => octet,
+            byte => byte,
         });
     }
     String::from_utf8(text).ok()

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use leader::AppendKind;
-use lease::sharing::{Rewritten, SignatureForms, SignatureScope};
-use mail::{Digest, Head, MessageDsn, Notify, RecipientDsn, Returned, Ulid};
+use lease::sharing::{RewrittenFields, SignatureForms, SignatureScope};
+use mail::{Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
 use proto::v1;
 use proto::v1::append_request::What;
 use queue::{MessageFacts, Owner};
@@ -17,11 +17,11 @@ const HEAD: &[u8] = b"Subject: figures\r\n";
 
 fn message_with_head() -> MessageFacts {
     MessageFacts {
-        head: Some(Head {
+        head: Some(HeadDigest {
             size: HEAD.len() as u32,
-            digest: Digest::of(HEAD),
+            digest: Digest::compute(HEAD),
         }),
-        digest: Digest::of(&body()[HEAD.len()..]),
+        digest: Digest::compute(&body()[HEAD.len()..]),
         ..message(1, 1)
     }
 }
@@ -73,11 +73,11 @@ pub fn a_damaged_head_is_not_appended() {
 
 /// A delivery node can tell an intact head from a damaged one.
 pub fn a_handout_has_a_digest_for_each_part() {
-    let shard = Shard::leasing(message_with_head());
+    let shard = Shard::with_leased_message(message_with_head());
     let facts = shard.handout(0).message.as_ref();
     let digest = facts.and_then(proto::body_digest).expect("valid digests");
-    assert!(digest.is_of(&body()), "an intact body counts as damaged");
-    assert!(!digest.is_of(&damaged(&body())), "a damaged head is sent");
+    assert!(digest.matches(&body()), "an intact body counts as damaged");
+    assert!(!digest.matches(&damaged(&body())), "a damaged head is sent");
 }
 
 /// Items share a signature only if message, owner and form are all the same.
@@ -91,8 +91,8 @@ pub fn a_signature_belongs_to_message_principal_and_form() {
         }));
     }
     let (id, other) = (facts.message, Ulid::from_parts(1, 1));
-    let shard = Shard::leasing(facts);
-    let scope = |id, number| SignatureScope::of(id, shard.handout(number));
+    let shard = Shard::with_leased_message(facts);
+    let scope = |id, number| SignatureScope::for_handout(id, shard.handout(number));
     let signed = scope(id, 1);
     assert_eq!(signed, scope(id, 2), "a message is signed twice");
     assert_ne!(signed, scope(id, 0), "mail without a principal is signed");
@@ -101,8 +101,8 @@ pub fn a_signature_belongs_to_message_principal_and_form() {
 
     let mut forms = SignatureForms::<String>::default();
     let mut without = |field: &str| {
-        let rewritten: Rewritten = vec![Arc::<str>::from(field)].into();
-        forms.without(&rewritten)
+        let rewritten: RewrittenFields = vec![Arc::<str>::from(field)].into();
+        forms.slot_excluding(&rewritten)
     };
     let [first, second, again] = [without("date"), without("message-id"), without("date")];
     assert!(Arc::ptr_eq(&first, &again), "a form is signed twice");
@@ -112,7 +112,7 @@ pub fn a_signature_belongs_to_message_principal_and_form() {
 /// The delivery node gets all four parameters for the next hop, and a report quotes ENVID and ORCPT.
 pub fn dsn_parameters_are_passed_on_and_reported() {
     let of_message = MessageDsn {
-        returned: Some(Returned::Header),
+        returned: Some(ReturnContent::Header),
         envid: "order-17".into(),
     };
     let of_recipient = RecipientDsn {
@@ -125,7 +125,7 @@ pub fn dsn_parameters_are_passed_on_and_reported() {
     let mut facts = message(1, 1);
     facts.dsn = Some(Arc::new(of_message.clone()));
     facts.items[0].dsn = vec![(0, Arc::new(of_recipient.clone()))];
-    let mut shard = Shard::leasing(facts);
+    let mut shard = Shard::with_leased_message(facts);
 
     let handout = shard.handout(0);
     let passed = handout
@@ -145,7 +145,7 @@ pub fn dsn_parameters_are_passed_on_and_reported() {
     );
 
     shard.settle_item(0, &reply(550));
-    shard.pass(2);
+    shard.advance(2);
     let text = &shard.sent[0].text;
     assert!(text.contains("order-17"), "the report lacks ENVID");
     assert!(text.contains("alias@d0.example"), "the report lacks ORCPT");

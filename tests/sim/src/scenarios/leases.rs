@@ -3,8 +3,11 @@
 use std::time::Instant;
 
 use lease::outcomes::{Admission, admit, release};
-use lease::transaction::{Ended, Follows, follows};
-use lease::{Answered, Effect, FENCE, ItemId, KEEPALIVE_EVERY, LeasedItems, Leases, Stop, Take};
+use lease::transaction::{NextStep, TransactionEnd, next_step};
+use lease::{
+    Effect, FENCE_TIMEOUT, HandoutOutcome, ItemId, KEEPALIVE_INTERVAL, LeasedItems, Leases,
+    SettleAck, StopReason,
+};
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
@@ -28,22 +31,25 @@ fn sending(now: Instant) -> (LeasedItems, ItemId) {
         number: 0,
     });
     let item = ItemId::from_wire(Some(&wire)).expect("a valid id");
-    let mut leased = LeasedItems::new(FENCE);
-    leased.open(0, SESSION, now);
-    assert_eq!(leased.take(item, 0, 1, &handout(10)), Take::New);
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    leased.open_session(0, SESSION, now);
+    assert_eq!(
+        leased.accept_handout(item, 0, 1, &handout(10)),
+        HandoutOutcome::New
+    );
     assert_eq!(leased.begin(item, now), Ok(()));
     (leased, item)
 }
 
 /// A slow answer to a keepalive does not postpone the fence.
 pub fn a_keepalive_counts_from_when_it_was_sent() {
-    let mut leases = Leases::new(KEEPALIVE_EVERY, 10);
-    let mut leased = LeasedItems::new(FENCE);
+    let mut leases = Leases::new(KEEPALIVE_INTERVAL, 10);
+    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
     leases.topology(&[(0, Some("queue".into()))], 1);
     let link = leases.link_up("queue", &mut leased);
     let start = Instant::now();
-    let sent = start + KEEPALIVE_EVERY;
-    for (asked, answered) in [(start, start), (sent, sent + FENCE / 2)] {
+    let sent = start + KEEPALIVE_INTERVAL;
+    for (asked, answered) in [(start, start), (sent, sent + FENCE_TIMEOUT / 2)] {
         let mut effects = Vec::new();
         leases.tick(&mut leased, asked, &mut effects);
         for effect in effects {
@@ -65,11 +71,15 @@ pub fn a_keepalive_counts_from_when_it_was_sent() {
                 shard: 0,
                 what: Some(answer),
             };
-            leases.event(link, event, &mut leased, answered, &mut Vec::new());
+            leases.handle_event(link, event, &mut leased, answered, &mut Vec::new());
         }
     }
-    assert_eq!(leased.live(0, start + FENCE), Some(SESSION));
-    assert_eq!(leased.live(0, sent + FENCE), None, "the fence is late");
+    assert_eq!(leased.live_session(0, start + FENCE_TIMEOUT), Some(SESSION));
+    assert_eq!(
+        leased.live_session(0, sent + FENCE_TIMEOUT),
+        None,
+        "the fence is late"
+    );
 }
 
 /// An item that the queue takes back during DATA is not completed.
@@ -79,7 +89,7 @@ pub fn a_revoked_item_gets_no_final_dot() {
     leased.revoke(item);
     assert_eq!(
         leased.pass_dot(item, now),
-        Err(Stop::Revoked),
+        Err(StopReason::Revoked),
         "a revoked item is sent"
     );
 }
@@ -88,25 +98,31 @@ pub fn a_revoked_item_gets_no_final_dot() {
 pub fn a_late_answer_leaves_the_next_attempt_alone() {
     let (mut leased, item) = sending(Instant::now());
     leased.begin_settle(item, false);
-    assert_eq!(leased.take(item, 0, 1, &handout(11)), Take::New);
+    assert_eq!(
+        leased.accept_handout(item, 0, 1, &handout(11)),
+        HandoutOutcome::New
+    );
     assert_eq!(
         leased.settled(item, 10),
-        Answered::Earlier,
+        SettleAck::Stale,
         "the answer counts for the next attempt"
     );
 }
 
 /// A node that is fenced between two transactions of an item settles the first one's success.
 pub fn a_partly_delivered_item_is_settled() {
-    let fenced = Ended::Stopped(Stop::Fenced);
-    assert_eq!(follows(fenced, &[]), Follows::GiveBack(Stop::Fenced));
+    let fenced = TransactionEnd::Stopped(StopReason::Fenced);
+    assert_eq!(
+        next_step(fenced, &[]),
+        NextStep::Release(StopReason::Fenced)
+    );
     let delivered = v1::RecipientResult {
         verdict: v1::Verdict::Delivered.into(),
         ..Default::default()
     };
     assert_eq!(
-        follows(fenced, &[delivered]),
-        Follows::Settle,
+        next_step(fenced, &[delivered]),
+        NextStep::Settle,
         "delivered mail is handed back"
     );
 }
@@ -118,11 +134,14 @@ pub fn a_leaving_node_hands_new_items_back() {
         message: mail::Ulid::from_parts(1, 1),
         number: 0,
     };
-    assert_eq!(node.leased.take(item, 0, 1, &handout(10)), Take::New);
+    assert_eq!(
+        node.leased.accept_handout(item, 0, 1, &handout(10)),
+        HandoutOutcome::New
+    );
     assert_eq!(admit(&mut node, item, false), Admission::Admitted);
     assert_eq!(
         admit(&mut node, item, true),
-        Admission::HandedBack(Some(release(0, item, (10, SESSION)))),
+        Admission::Released(Some(release(0, item, (10, SESSION)))),
         "a leaving node starts an attempt"
     );
     assert!(node.leased.get(item).is_none());

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use leader::{Outgoing, Routed};
+use leader::{Outgoing, RouteAction};
 use mail::Ulid;
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 use queue::version::NEWEST;
-use queue::{LeaseSessionId, MessageFacts, RecipientResult, Rows, SettleItem, Token};
+use queue::{LeaseSessionId, LeaseToken, MessageFacts, RecipientResult, Rows, SettleItem};
 
 use super::shard::{Shard, message, reply};
 
@@ -24,9 +24,9 @@ const NOTICE_MS: u64 = 30 * 60 * 1000;
 /// How long a delivery node parks a lane.
 const PARKED_SECONDS: u32 = 600;
 /// How long this node leaves a destination alone after a failed dial.
-const BUSY_SECONDS: u32 = 120;
+const BACKOFF_SECONDS: u32 = 120;
 /// After the outage all mail is delivered within this: the longest delay for a host that was not reached, with its jitter.
-const RETURN_SECONDS: u32 = 67 * 60;
+const RECOVERY_SECONDS: u32 = 67 * 60;
 
 /// A message with a sender of its own, to two recipients at one destination.
 fn mail_of(number: usize) -> MessageFacts {
@@ -53,20 +53,20 @@ struct World {
 
 impl World {
     /// One second, in which the node answers every handout.
-    fn second(&mut self, is_away: bool) {
+    fn advance_one_second(&mut self, provider_down: bool) {
         for (_, outgoing) in std::mem::take(&mut self.shard.out.events) {
             let (Outgoing::Event(event) | Outgoing::Read { event, .. }) = outgoing;
             if let Some(Event::Handout(handout)) = &event.what {
-                self.attempt(handout, is_away);
+                self.attempt(handout, provider_down);
             }
         }
-        self.shard.pass(1);
+        self.shard.advance(1);
     }
 
-    fn attempt(&mut self, handout: &v1::Handout, is_away: bool) {
+    fn attempt(&mut self, handout: &v1::Handout, provider_down: bool) {
         let message = handout.message.as_ref().expect("a handout has its message");
         let sender = message.return_path.clone();
-        if message.is_report || !is_away {
+        if message.is_report || !provider_down {
             for recipient in &handout.recipients {
                 let address = recipient.address.clone();
                 self.delivered.push((sender.clone(), address));
@@ -78,7 +78,7 @@ impl World {
                 tenant: message.tenant.clone(),
                 class: message.class.clone(),
             };
-            self.say_busy(&message.destination, Some(lane), PARKED_SECONDS);
+            self.send_busy_hint(&message.destination, Some(lane), PARKED_SECONDS);
             self.settle(handout, None);
             *self.parked.entry(sender).or_default() += 1;
         } else {
@@ -87,7 +87,7 @@ impl World {
                 never_reached: true,
                 ..reply(450)
             };
-            self.say_busy(&message.destination, None, BUSY_SECONDS);
+            self.send_busy_hint(&message.destination, None, BACKOFF_SECONDS);
             self.settle(handout, Some(unreached));
             if self.delivered.contains(&(String::new(), sender.clone())) {
                 *self.deferred_after_notice.entry(sender).or_default() += 1;
@@ -95,7 +95,7 @@ impl World {
         }
     }
 
-    fn say_busy(&mut self, destination: &str, lane: Option<v1::LaneRef>, seconds: u32) {
+    fn send_busy_hint(&mut self, destination: &str, lane: Option<v1::LaneRef>, seconds: u32) {
         let busy = Request::Busy(v1::DestinationBusy {
             destination: destination.to_owned(),
             for_ms: seconds * 1000,
@@ -104,7 +104,7 @@ impl World {
             lane,
         });
         self.shard.call(|leader, cx| {
-            let Routed::Hint(sessions, hint) = cx.streams.route(1, busy) else {
+            let RouteAction::Hint(sessions, hint) = cx.streams.route(1, busy) else {
                 panic!("it is no hint");
             };
             for (_, session) in sessions {
@@ -124,7 +124,7 @@ impl World {
         let item = handout.item.as_ref().and_then(leader::item_id);
         let settle = SettleItem {
             item: item.expect("a handout names its item"),
-            token: Token(handout.token),
+            token: LeaseToken(handout.token),
             session: LeaseSessionId(handout.session),
             release: result.is_none(),
             results: handout.recipients.iter().filter_map(of).collect(),
@@ -132,12 +132,12 @@ impl World {
             give_up: false,
             reports: Vec::new(),
         };
-        let octets = handout.message.as_ref().map_or(0, |message| message.size);
+        let size = handout.message.as_ref().map_or(0, |message| message.size);
         self.requests += 1;
         let request = self.requests;
         self.shard.call(|leader, cx| {
             leader.decide_settle(settle, request, cx);
-            cx.streams.give_back(1, octets);
+            cx.streams.refund(1, size);
         });
     }
 }
@@ -168,7 +168,7 @@ pub fn an_outage_loses_nothing_and_is_told_once() {
     };
 
     for _ in 0..OUTAGE_SECONDS {
-        world.second(true);
+        world.advance_one_second(true);
     }
     notices.sort();
     world.delivered.sort();
@@ -182,8 +182,8 @@ pub fn an_outage_loses_nothing_and_is_told_once() {
         "parked mail comes once each time that the park ends"
     );
 
-    for _ in 0..RETURN_SECONDS {
-        world.second(false);
+    for _ in 0..RECOVERY_SECONDS {
+        world.advance_one_second(false);
     }
     let left = world.shard.rows.messages().range(None, MESSAGES).len();
     assert_eq!(left, 0, "messages are left in the queue");
@@ -191,7 +191,7 @@ pub fn an_outage_loses_nothing_and_is_told_once() {
     mail.sort();
     world.delivered.sort();
     assert_eq!(world.delivered, mail, "each recipient has it once");
-    assert_eq!(world.shard.named(), [2; MESSAGES]);
+    assert_eq!(world.shard.dsn_recipient_counts(), [2; MESSAGES]);
     for sent in &world.shard.sent {
         assert!(sent.text.contains("Action: delayed"), "{}", sent.text);
     }

@@ -30,7 +30,7 @@ fn write(shard: &mut Shard, write: RecordWrite, disk_full: bool) -> WriteRecords
         events: Vec::new(),
     };
     shard.call(|leader, cx| leader.write_records(batch, 1, disk_full, cx));
-    shard.pass(0);
+    shard.advance(0);
     match shard.out.answers.pop() {
         Some((_, Answer::Records(response))) => response.outcome(),
         other => panic!("the write is answered with {other:?}"),
@@ -84,7 +84,7 @@ pub fn records_expire_without_writes() {
         assert_eq!(write(&mut shard, expiring, false), Applied);
     }
     for (seconds, left) in [(5, 2), (10, 1), (10, 0)] {
-        shard.pass(seconds);
+        shard.advance(seconds);
         assert_eq!(
             shard.rows.records().range(None, 9).len(),
             left,

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use mail::{MessageDsn, Notify, RecipientDsn, Returned, Ulid};
+use mail::{MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
 use queue::{Command, MessageFacts, Owner, RecipientResult};
 
 use super::shard::{CONTENT, NOTICE_SECONDS, Shard, message, reply};
 
-fn with_ret(mut facts: MessageFacts, returned: Returned) -> MessageFacts {
+fn with_ret(mut facts: MessageFacts, returned: ReturnContent) -> MessageFacts {
     facts.dsn = Some(Arc::new(MessageDsn {
         returned: Some(returned),
         envid: String::new(),
@@ -26,7 +26,7 @@ fn with_notify_success(mut facts: MessageFacts) -> MessageFacts {
         original: String::new(),
     };
     facts.items[0].dsn = vec![(0, Arc::new(dsn))];
-    with_ret(facts, Returned::Header)
+    with_ret(facts, ReturnContent::Header)
 }
 
 /// A report has the owner of its first recipient with a principal, or else of its first recipient.
@@ -45,11 +45,11 @@ pub fn a_report_belongs_to_the_owner_of_its_recipients() {
                 principal: principal.into(),
             }));
         }
-        let mut shard = Shard::leasing(facts);
+        let mut shard = Shard::with_leased_message(facts);
         for (number, code) in codes.into_iter().enumerate() {
             shard.settle_item(number, &reply(code));
         }
-        shard.pass(2);
+        shard.advance(2);
         assert_eq!(shard.sent.len(), 1, "{codes:?}");
         let report = &shard.sent[0].facts;
         assert_eq!((&*report.tenant, &*report.class), (expected, expected));
@@ -58,45 +58,49 @@ pub fn a_report_belongs_to_the_owner_of_its_recipients() {
 
 /// Only RET=FULL returns the content.
 pub fn ret_full_returns_the_content() {
-    for returned in [Returned::Whole, Returned::Header] {
-        let mut shard = Shard::leasing(with_ret(message(1, 1), returned));
+    for returned in [ReturnContent::Whole, ReturnContent::Header] {
+        let mut shard = Shard::with_leased_message(with_ret(message(1, 1), returned));
         shard.settle_item(0, &reply(550));
-        shard.pass(2);
+        shard.advance(2);
         let text = &shard.sent[0].text;
         assert!(text.contains("Subject: figures"), "{text}");
-        assert_eq!(text.contains(CONTENT), returned == Returned::Whole);
+        assert_eq!(text.contains(CONTENT), returned == ReturnContent::Whole);
     }
 }
 
 /// Recipients that do not fit into a report or a delay notice are named in the next one.
 pub fn many_recipients_take_several_reports() {
     for (code, named) in [(550, [250, 50]), (450, [200, 100])] {
-        let mut shard = Shard::leasing(message(3, 100));
+        let mut shard = Shard::with_leased_message(message(3, 100));
         for number in 0..3 {
             shard.settle_item(number, &reply(code));
         }
-        shard.pass(NOTICE_SECONDS + 10);
-        assert_eq!(shard.named(), named);
+        shard.advance(NOTICE_SECONDS + 10);
+        assert_eq!(shard.dsn_recipient_counts(), named);
     }
 }
 
 /// While an item is still being tried, the report leaves thirty seconds after the first failure.
 pub fn failures_are_gathered_for_thirty_seconds() {
-    let mut shard = Shard::leasing(message(3, 1));
+    let mut shard = Shard::with_leased_message(message(3, 1));
     shard.settle_item(0, &reply(550));
-    shard.pass(19);
+    shard.advance(19);
     shard.settle_item(1, &reply(550));
-    shard.pass(9);
+    shard.advance(9);
     assert!(shard.sent.is_empty(), "the report left early");
-    shard.pass(1);
-    assert_eq!(shard.named(), [2], "one report is due after 30 s");
+    shard.advance(1);
+    assert_eq!(
+        shard.dsn_recipient_counts(),
+        [2],
+        "one report is due after 30 s"
+    );
 }
 
 /// When two leaders each compose a report on a recipient, only the first entry counts.
 pub fn a_stale_report_changes_nothing() {
-    let mut shard = Shard::leasing(message(2, 1));
+    let mut shard = Shard::with_leased_message(message(2, 1));
     shard.settle_item(0, &reply(550));
-    shard.pass(35);
+    shard.advance(35);
     let mut entry = shard.sent[0].entry.clone();
     let second = Ulid::from_parts(entry.time.0, 2 << 8);
     if let Command::Report(command) = &mut entry.command {
@@ -108,24 +112,24 @@ pub fn a_stale_report_changes_nothing() {
 
 /// A success that arrives after its lease cancels the report of a failure.
 pub fn a_late_success_undoes_a_failure() {
-    let mut shard = Shard::leasing(message(2, 1));
+    let mut shard = Shard::with_leased_message(message(2, 1));
     shard.settle_item(0, &reply(550));
     shard.settle_item(0, &reply(250));
-    shard.pass(35);
+    shard.advance(35);
     assert!(shard.sent.is_empty(), "delivered mail is returned");
 }
 
 /// NOTIFY=SUCCESS gets a report unless the next hop took the request over.
 pub fn a_success_is_reported_on_request() {
     for (dsn_passed, named) in [(false, vec![1]), (true, vec![])] {
-        let mut shard = Shard::leasing(with_notify_success(message(1, 2)));
+        let mut shard = Shard::with_leased_message(with_notify_success(message(1, 2)));
         let result = RecipientResult {
             dsn_passed,
             ..reply(250)
         };
         shard.settle_item(0, &result);
-        shard.pass(35);
-        assert_eq!(shard.named(), named, "reports of success");
+        shard.advance(35);
+        assert_eq!(shard.dsn_recipient_counts(), named, "reports of success");
         for sent in &shard.sent {
             assert!(sent.text.contains("Action: relayed"));
         }
@@ -134,12 +138,16 @@ pub fn a_success_is_reported_on_request() {
 
 /// One delay notice names all late recipients, except those whose NOTIFY lacks DELAY.
 pub fn late_items_share_one_notice() {
-    let mut shard = Shard::leasing(with_notify_success(message(3, 1)));
+    let mut shard = Shard::with_leased_message(with_notify_success(message(3, 1)));
     for number in 0..3 {
         shard.settle_item(number, &reply(450));
     }
-    shard.pass(NOTICE_SECONDS + 10);
-    assert_eq!(shard.named(), [2], "one notice names two recipients");
+    shard.advance(NOTICE_SECONDS + 10);
+    assert_eq!(
+        shard.dsn_recipient_counts(),
+        [2],
+        "one notice names two recipients"
+    );
     let text = &shard.sent[0].text;
     assert!(text.contains("Action: delayed") && !text.contains("r0@d0.example"));
 }

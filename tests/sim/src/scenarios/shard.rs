@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use leader::{
-    AppendKind, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, Out, Outgoing, Policy,
-    ReportSettings, Streams,
+    AppendKind, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput,
+    Outgoing, Policy, ReportSettings, Streams,
 };
 use mail::Ulid;
 use proto::v1;
@@ -15,21 +15,21 @@ use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 use queue::version::NEWEST;
 use queue::{
-    Command, ItemFacts, ItemId, LeaseSessionId, LogEntry, MemoryRows, MessageFacts,
-    RecipientResult, Rows, SettleItem, State, Timestamp, Token, Verdict,
+    Command, ItemFacts, ItemId, ItemState, LeaseSessionId, LeaseToken, LogEntry, MemoryRows,
+    MessageFacts, RecipientResult, Rows, SettleItem, Timestamp, Verdict,
 };
 
-use crate::rows::Located;
+use crate::rows::RowsWithLocations;
 
 /// The wall clock at the start, ms.
-const WALL: u64 = 1_760_000_000_000;
+const START_WALL_MS: u64 = 1_760_000_000_000;
 /// A delay notice is due after this many seconds, which is before the first retry.
 pub const NOTICE_SECONDS: u64 = 60;
 const HEADER: &str = "Subject: figures\r\n\r\n";
 pub const CONTENT: &str = "The figures of the third quarter.\r\n";
 
 /// A report that entered the queue.
-pub struct Sent {
+pub struct QueuedDsn {
     pub facts: MessageFacts,
     pub text: String,
     /// The entry that brought it.
@@ -44,15 +44,15 @@ pub struct Shard {
     seconds: u64,
     index: u64,
     /// The first grant of each item of the message, and its number of recipients.
-    grants: Vec<(ItemId, LeaseSessionId, Token, u32)>,
+    grants: Vec<(ItemId, LeaseSessionId, LeaseToken, u32)>,
     pub rows: MemoryRows,
-    pub out: Out,
-    pub sent: Vec<Sent>,
+    pub out: LeaderOutput,
+    pub sent: Vec<QueuedDsn>,
 }
 
 impl Shard {
     /// A shard under version `in_force`. Its delivery node has asked for a lease session.
-    pub fn new(in_force: u32, node_knows: u32) -> Shard {
+    pub fn new(in_force: u32, node_version: u32) -> Shard {
         let (mut rows, start) = (MemoryRows::default(), Instant::now());
         rows.set_shard(queue::ShardState {
             version: in_force,
@@ -63,7 +63,7 @@ impl Shard {
             ..Default::default()
         };
         let reports = Arc::new(ReportSettings {
-            reports: resource::ReportDomains::named("queue.example"),
+            reports: resource::DsnSenderDomains::named("queue.example"),
             ..Default::default()
         });
         let config = LeaderConfig {
@@ -71,11 +71,11 @@ impl Shard {
             term: 1,
             policy: Policy { retry, reports },
             applied: 0,
-            waits: false,
+            awaits_policy: false,
             seed: 1,
             tickets: Arc::default(),
         };
-        let leader = Leader::elected(config, WALL, &[], start);
+        let leader = Leader::elected(config, START_WALL_MS, &[], start);
         let mut shard = Shard {
             leader,
             streams: Streams::default(),
@@ -85,14 +85,14 @@ impl Shard {
             index: 0,
             grants: Vec::new(),
             rows,
-            out: Out::default(),
+            out: LeaderOutput::default(),
             sent: Vec::new(),
         };
         let hello = v1::LeaseHello {
             node: "delivery-1".into(),
             incarnation: Bytes::from_static(&[7; 16]),
             boot_id: "boot".into(),
-            state_machine: node_knows,
+            state_machine: node_version,
         };
         shard.streams.connected(1, &hello);
         let credit = v1::Credit {
@@ -107,16 +107,16 @@ impl Shard {
             ..Default::default()
         });
         shard.call(|leader, cx| leader.lease_request(1, open, cx));
-        shard.pass(2);
+        shard.advance(2);
         shard
     }
 
     /// A shard under the newest version that has leased every item of this message.
-    pub fn leasing(facts: MessageFacts) -> Shard {
+    pub fn with_leased_message(facts: MessageFacts) -> Shard {
         let mut shard = Shard::new(NEWEST, NEWEST);
         shard.append(facts);
         for (item, row) in shard.rows.items().range(None, 100) {
-            let State::Leased { session, token, .. } = row.state else {
+            let ItemState::Leased { session, token, .. } = row.state else {
                 panic!("the item is not leased: {row:?}");
             };
             shard.grants.push((item, session, token, row.recipients));
@@ -124,8 +124,11 @@ impl Shard {
         shard
     }
 
-    pub fn call(&mut self, work: impl FnOnce(&mut Leader, &mut LeaderContext<'_, Located<'_>>)) {
-        let mut rows = Located {
+    pub fn call(
+        &mut self,
+        work: impl FnOnce(&mut Leader, &mut LeaderContext<'_, RowsWithLocations<'_>>),
+    ) {
+        let mut rows = RowsWithLocations {
             rows: &mut self.rows,
             live: &BTreeMap::new(),
         };
@@ -159,7 +162,7 @@ impl Shard {
             for report in &command.reports {
                 assert!(self.has(report.facts.message), "the report is not queued");
                 let body = &proposal.data[report.offset as usize..][..report.facts.size as usize];
-                self.sent.push(Sent {
+                self.sent.push(QueuedDsn {
                     facts: report.facts.clone(),
                     text: String::from_utf8_lossy(body).into_owned(),
                     entry: entry.clone(),
@@ -169,7 +172,7 @@ impl Shard {
     }
 
     /// Time passes, and the delivery node keeps its lease session alive.
-    pub fn pass(&mut self, seconds: u64) {
+    pub fn advance(&mut self, seconds: u64) {
         self.apply_proposals();
         for _ in 0..seconds {
             for (session, _) in self.rows.sessions().range(None, 1) {
@@ -183,7 +186,7 @@ impl Shard {
             self.seconds += 1;
             let environment = Environment {
                 slept_ms: 0,
-                members_know: self.rows.shard().version_in_force(),
+                voters_supported_version: self.rows.shard().version_in_force(),
             };
             self.call(|leader, cx| leader.run(environment, cx));
             self.apply_proposals();
@@ -197,7 +200,7 @@ impl Shard {
         };
         let request = self.seconds;
         self.call(|leader, cx| leader.append(what, request, false, cx));
-        self.pass(3);
+        self.advance(3);
     }
 
     /// Settles all recipients of an item with one result, under its first grant. This takes a second.
@@ -219,7 +222,7 @@ impl Shard {
         };
         let request = self.seconds;
         self.call(|leader, cx| leader.decide_settle(settle, request, cx));
-        self.pass(1);
+        self.advance(1);
     }
 
     pub fn has(&mut self, message: Ulid) -> bool {
@@ -240,8 +243,8 @@ impl Shard {
     }
 
     /// How many recipients each report names.
-    pub fn named(&self) -> Vec<usize> {
-        let count = |sent: &Sent| sent.text.matches("Final-Recipient:").count();
+    pub fn dsn_recipient_counts(&self) -> Vec<usize> {
+        let count = |sent: &QueuedDsn| sent.text.matches("Final-Recipient:").count();
         self.sent.iter().map(count).collect()
     }
 }
@@ -265,14 +268,14 @@ pub fn message(items: usize, recipients: usize) -> MessageFacts {
         }
     };
     MessageFacts {
-        message: Ulid::from_parts(WALL, 1 << 8),
+        message: Ulid::from_parts(START_WALL_MS, 1 << 8),
         tenant: "first".into(),
         class: "first".into(),
         priority: 0,
         return_path: "sender@shop.example".into(),
         items: (0..items).map(item).collect(),
         size: body().len() as u64,
-        digest: mail::Digest::of(&body()),
+        digest: mail::Digest::compute(&body()),
         head: None,
         header_size: HEADER.len() as u32,
         eight_bit: false,
@@ -280,7 +283,7 @@ pub fn message(items: usize, recipients: usize) -> MessageFacts {
         chunks: 0,
         origin: Arc::default(),
         trace_context: "".into(),
-        arrived: Timestamp(WALL),
+        arrived: Timestamp(START_WALL_MS),
         dsn: None,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use leader::{Answer, KnownVersions, Outgoing, Upgrade, UpgradeChoice, UpgradeGate};
+use leader::{Answer, KnownVersions, Outgoing, UpgradeChoice, UpgradeGate, UpgradeStatus};
 use proto::v1::AppendOutcome;
 use proto::v1::lease_event::What;
 use queue::Rows;
@@ -35,11 +35,11 @@ pub fn an_old_delivery_node_is_refused() {
             refused,
             "a node of version {knows} under version {in_force}"
         );
-        let told = shard.out.events.iter().any(|(_, outgoing)| match outgoing {
+        let notified = shard.out.events.iter().any(|(_, outgoing)| match outgoing {
             Outgoing::Event(event) => matches!(event.what, Some(What::NotOpened(_))),
             Outgoing::Read { .. } => false,
         });
-        assert_eq!(told, refused);
+        assert_eq!(notified, refused);
     }
 }
 
@@ -59,7 +59,11 @@ pub fn a_machine_waits_for_its_version() {
         };
         state.fit_to_version(&mut row);
         let command = ControlCommand::AnnounceNode { node: 1, row };
-        assert_eq!(command.since(), needs, "the version of the announcement");
+        assert_eq!(
+            command.min_version(),
+            needs,
+            "the version of the announcement"
+        );
     }
 }
 
@@ -68,11 +72,16 @@ pub fn an_upgrade_waits() {
     let hour = Duration::from_secs(3600);
     let (mut gate, start) = (UpgradeGate::new(hour), Instant::now());
     for (hours, all, choice, expected) in [
-        (0, 3, UpgradeChoice::Finish, Upgrade::Behind(Vec::new())),
-        (1, 4, UpgradeChoice::Wait, Upgrade::Waits(hour)),
-        (1, 4, UpgradeChoice::Finish, Upgrade::Raise(4)),
-        (2, 4, UpgradeChoice::Hold, Upgrade::Held),
-        (2, 4, UpgradeChoice::Wait, Upgrade::Raise(4)),
+        (
+            0,
+            3,
+            UpgradeChoice::Finish,
+            UpgradeStatus::Behind(Vec::new()),
+        ),
+        (1, 4, UpgradeChoice::Wait, UpgradeStatus::Waits(hour)),
+        (1, 4, UpgradeChoice::Finish, UpgradeStatus::Raise(4)),
+        (2, 4, UpgradeChoice::Hold, UpgradeStatus::Held),
+        (2, 4, UpgradeChoice::Wait, UpgradeStatus::Raise(4)),
     ] {
         let known = KnownVersions {
             own: 4,
@@ -80,7 +89,7 @@ pub fn an_upgrade_waits() {
             all,
             behind: Vec::new(),
         };
-        let found = gate.look(3, &known, choice, start + hour * hours);
+        let found = gate.evaluate(3, &known, choice, start + hour * hours);
         assert_eq!(found, expected, "{found:?} instead of {expected:?}");
     }
 }

@@ -17,16 +17,22 @@ fn may_wait(message_bytes: u64, expired: u64, steps: u64) -> bool {
     world.model.rows.due().put(key, ());
     // What expired before it was the first does not count.
     world.model.expired = 44;
-    world.head_moves().expect("it begins to wait");
+    world.check_due_item_progress().expect("it begins to wait");
     world.now += steps;
     world.model.expired += expired;
-    world.head_moves().is_ok()
+    world.check_due_item_progress().is_ok()
 }
 
 #[test]
 fn a_due_item_may_wait_for_expiries_only_in_a_slow_log() {
     assert!(may_wait(0, 130, 1420));
-    assert!(!may_wait(0, 130, HEAD_WAITS_MAX + 130 * ENTRY_STEPS + 1));
-    assert!(!may_wait(0, 0, HEAD_WAITS_MAX + 1), "nothing was before it");
-    assert!(!may_wait(400, 130, HEAD_WAITS_MAX + 1), "the log is quick");
+    assert!(!may_wait(0, 130, DUE_ITEM_WAIT_MAX + 130 * ENTRY_STEPS + 1));
+    assert!(
+        !may_wait(0, 0, DUE_ITEM_WAIT_MAX + 1),
+        "nothing was before it"
+    );
+    assert!(
+        !may_wait(400, 130, DUE_ITEM_WAIT_MAX + 1),
+        "the log is quick"
+    );
 }

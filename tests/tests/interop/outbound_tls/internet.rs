@@ -16,7 +16,7 @@ use rcgen::{
 
 use super::Case;
 use super::situations::{Certificate, SIGNED, Tlsa, UNSIGNED};
-use crate::SOON;
+use crate::ARRIVAL_TIMEOUT;
 use crate::world::until;
 
 pub const UNBOUND: &str = "127.0.0.1";
@@ -75,7 +75,7 @@ impl Internet {
         let records = internet.publish(cases)?;
         internet.name_servers(records, cases)?;
         internet.serve("python3", &["-c", WEB_SERVER, POLICY_HOST])?;
-        internet.listens(&format!("{POLICY_HOST}:443"))?;
+        internet.wait_for_listener(&format!("{POLICY_HOST}:443"))?;
         Ok(internet)
     }
 
@@ -101,10 +101,14 @@ impl Internet {
     }
 
     /// Waits until somebody takes connections.
-    pub fn listens(&self, address: &str) -> Result<()> {
+    pub fn wait_for_listener(&self, address: &str) -> Result<()> {
         let connects = || std::net::TcpStream::connect(address).is_ok();
-        let listens = self.network.enter(|| until(SOON, connects))?;
-        ensure!(listens, "nobody listens at {address}:\n{}", self.logs());
+        let wait_for_listener = self.network.enter(|| until(ARRIVAL_TIMEOUT, connects))?;
+        ensure!(
+            wait_for_listener,
+            "nobody listens at {address}:\n{}",
+            self.logs()
+        );
         Ok(())
     }
 
@@ -161,8 +165,8 @@ impl Internet {
                 } else {
                     "sha512sum"
                 };
-                let said = run(Command::new(program).arg(self.at("selected")))?;
-                let digest = said.split(' ').next().unwrap_or_default();
+                let output = run(Command::new(program).arg(self.at("selected")))?;
+                let digest = output.split(' ').next().unwrap_or_default();
                 anyhow::Ok(format!(
                     "_25._tcp.{host}. TLSA {usage} {selector} {matching} {digest}"
                 ))
@@ -231,8 +235,11 @@ impl Internet {
                 .args(then))
         };
         keymgr(&["generate", "algorithm=13", "ksk=yes", "zsk=yes"])?;
-        let said = keymgr(&["ds"])?;
-        let ds = said.lines().next().context("keymgr prints no DS record")?;
+        let output = keymgr(&["ds"])?;
+        let ds = output
+            .lines()
+            .next()
+            .context("keymgr prints no DS record")?;
         let unbound = format!(
             "server:\n interface: {UNBOUND}\n username: \"\"\n chroot: \"\"\n directory: \"{place}\"\n pidfile: \"\"\n \
              use-syslog: no\n do-not-query-localhost: no\n trust-anchor-signaling: no\n trust-anchor: \"{ds}\"\n \
@@ -243,9 +250,13 @@ impl Internet {
         // unbound would remember a zone that is not there yet.
         let log = || fs::read_to_string(self.at("knotd.log")).unwrap_or_default();
         let loaded = || log().matches("] loaded, serial").count() == zones.len();
-        ensure!(until(SOON, loaded), "knot lacks zones:\n{}", log());
+        ensure!(
+            until(ARRIVAL_TIMEOUT, loaded),
+            "knot lacks zones:\n{}",
+            log()
+        );
         self.serve("unbound", &["-d", "-c", "unbound.conf"])?;
-        self.listens(&format!("{UNBOUND}:53"))
+        self.wait_for_listener(&format!("{UNBOUND}:53"))
     }
 }
 

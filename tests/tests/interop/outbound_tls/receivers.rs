@@ -15,7 +15,7 @@ use super::senders::{Attempt, Sender};
 use super::situations::Verdict;
 use crate::next_hops::{Server, mailboxes};
 use crate::world::until;
-use crate::{SOON, exim};
+use crate::{ARRIVAL_TIMEOUT, exim};
 
 pub struct Receivers {
     _postfix: Postfix,
@@ -33,7 +33,7 @@ impl Receivers {
         };
         // Exim opens its addresses in their order.
         let last = at(Server::Exim).next_back().context("there are no cases")?;
-        internet.listens(&format!("{}:25", last.address))?;
+        internet.wait_for_listener(&format!("{}:25", last.address))?;
         Ok(receivers)
     }
 
@@ -44,7 +44,7 @@ impl Receivers {
             .dir
             .join(format!("{}/mail/{user}/new", case.server.title()));
         let message = || fs::read_to_string(fs::read_dir(&new).ok()?.next()?.ok()?.path()).ok();
-        until(SOON, || !attempt.is_sent || message().is_some());
+        until(ARRIVAL_TIMEOUT, || !attempt.is_sent || message().is_some());
         let protocol = message().map(|text| {
             // RFC 3848: the protocol in the receiver's trace field, which is the first, tells TLS.
             let mut words = text.split_whitespace().skip_while(|word| *word != "with");

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::Case;
 use super::internet::{Internet, UNBOUND};
 use crate::world::{domain, until};
-use crate::{Dialogue, SOON};
+use crate::{ARRIVAL_TIMEOUT, Dialogue};
 
 /// The resolver's default.
 const RESOLVER: &str = "127.0.0.1:8461";
@@ -92,8 +92,8 @@ impl Senders {
         let postfix = Postfix::start(&internet.at("sender"), &setup, |name| {
             internet.command(name)
         })?;
-        internet.listens(RESOLVER)?;
-        internet.listens(Sender::Postroad.address())?;
+        internet.wait_for_listener(RESOLVER)?;
+        internet.wait_for_listener(Sender::Postroad.address())?;
         Ok(Senders {
             postfix,
             _others: others,
@@ -105,7 +105,7 @@ impl Senders {
     pub fn send(&self, internet: &Internet, cases: &[Case]) -> Result<()> {
         internet.network.enter(|| {
             for sender in Sender::BOTH {
-                until(SOON, || Dialogue::open(sender.address()).is_ok());
+                until(ARRIVAL_TIMEOUT, || Dialogue::open(sender.address()).is_ok());
                 let mut dialogue = Dialogue::open(sender.address())?;
                 dialogue.expect("EHLO client.test", 250)?;
                 for case in cases {
@@ -123,14 +123,14 @@ impl Senders {
     pub fn attempt(&self, sender: Sender, case: &Case) -> Result<Attempt> {
         let to = format!("{}@{}", case.user(sender), case.domain);
         let find = || match sender {
-            Sender::Postroad => self.ours(&to),
-            Sender::Postfix => self.theirs(&to, &case.host),
+            Sender::Postroad => self.postroad_attempt(&to),
+            Sender::Postfix => self.postfix_attempt(&to, &case.host),
         };
-        until(SOON, || find().is_some());
+        until(ARRIVAL_TIMEOUT, || find().is_some());
         find().with_context(|| format!("mail to {to} was neither delivered nor deferred"))
     }
 
-    fn ours(&self, to: &str) -> Option<Attempt> {
+    fn postroad_attempt(&self, to: &str) -> Option<Attempt> {
         let log = fs::read_to_string(&self.our_log).ok()?;
         let mut events = log
             .lines()
@@ -145,7 +145,7 @@ impl Senders {
         })
     }
 
-    fn theirs(&self, to: &str, host: &str) -> Option<Attempt> {
+    fn postfix_attempt(&self, to: &str, host: &str) -> Option<Attempt> {
         let log = self.postfix.log();
         let line = log
             .lines()
@@ -164,16 +164,16 @@ impl Senders {
         let script = "posttls-finger -l dane -L summary \"$0\" 2>&1; true";
         let mut command = internet.command("sh");
         command.env("MAIL_CONFIG", internet.at("sender/etc"));
-        let said = run(command.args(["-c", script, &case.domain]))?;
+        let output = run(command.args(["-c", script, &case.domain]))?;
         let findings = [
             ("Verified TLS connection", "verified"),
             ("TLS connection established", "not verified"),
             ("TLSA lookup error", "lookup error"),
             ("< 221 ", "no TLS"),
         ];
-        let found = findings.iter().find(|(words, _)| said.contains(words));
+        let found = findings.iter().find(|(words, _)| output.contains(words));
         Ok(found
-            .with_context(|| format!("posttls-finger says:\n{said}"))?
+            .with_context(|| format!("posttls-finger says:\n{output}"))?
             .1)
     }
 }

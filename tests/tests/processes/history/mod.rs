@@ -18,13 +18,13 @@ use proto::v1::{AdminAction, ItemFilter, ItemSummary};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use peers::{Received, Sent, receive, send};
+use peers::{ReceiverStats, SenderStats, receive, send};
 
 const KILLS: usize = 5;
 /// Items in one listing: more than are left waiting.
 const LISTED_MAX: usize = 20_000;
 /// The queue is at rest when it looks so this many times in a row.
-const QUIET_LOOKS: usize = 3;
+const IDLE_POLLS: usize = 3;
 
 /// Each domain with the script of its target. Other domains go to the smart host.
 const TARGETS: [(&str, [Kind; 2]); 6] = [
@@ -58,7 +58,7 @@ fn mixed(number: usize) -> &'static str {
     }
 }
 
-fn patience() -> Duration {
+fn wait_timeout() -> Duration {
     Duration::from_secs(size(120, 1_200))
 }
 
@@ -69,7 +69,7 @@ fn resource(kind: &str, name: &str, spec: &str) -> String {
 }
 
 /// Starts the receivers, and returns the resources that lead to them.
-async fn routes(received: &Arc<Mutex<Received>>) -> Result<String> {
+async fn routes(received: &Arc<Mutex<ReceiverStats>>) -> Result<String> {
     let port = receive([Relayed; 2], received.clone()).await?;
     let mut all = resource(
         "DeliveryPool",
@@ -107,10 +107,10 @@ async fn start(cluster: &mut Cluster, prefix: &str, routes: &str, policy: &str) 
     Ok(())
 }
 
-async fn acknowledged(sent: &Mutex<Sent>, count: usize) -> Result<()> {
+async fn acknowledged(sent: &Mutex<SenderStats>, count: usize) -> Result<()> {
     let began = Instant::now();
     while sent.lock().unwrap().acknowledged.len() < count {
-        let in_time = began.elapsed() < patience();
+        let in_time = began.elapsed() < wait_timeout();
         ensure!(
             in_time,
             "fewer than {count} messages got 250: {}",
@@ -135,7 +135,7 @@ async fn retry(admin: &QueueClient, items: &[ItemSummary]) -> Result<()> {
 }
 
 /// Retries mail until only that for waiting.test is left, and returns how much that is.
-async fn come_to_rest(admin: &QueueClient, received: &Mutex<Received>) -> Result<usize> {
+async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) -> Result<usize> {
     let stays = |item: &ItemSummary| {
         let id = item
             .item
@@ -155,10 +155,10 @@ async fn come_to_rest(admin: &QueueClient, received: &Mutex<Received>) -> Result
             .await?;
         let (waiting, moving): (Vec<_>, Vec<_>) = items.into_iter().partition(stays);
         quiet = if moving.is_empty() { quiet + 1 } else { 0 };
-        if quiet == QUIET_LOOKS {
+        if quiet == IDLE_POLLS {
             return Ok(waiting.len());
         }
-        let in_time = began.elapsed() < patience();
+        let in_time = began.elapsed() < wait_timeout();
         ensure!(
             in_time,
             "{} items do not finish, such as {:?}",
@@ -186,7 +186,7 @@ struct Tally {
 }
 
 impl Tally {
-    async fn read(admin: &QueueClient, sent: &Sent) -> Result<Tally> {
+    async fn read(admin: &QueueClient, sent: &SenderStats) -> Result<Tally> {
         let mut tally = Tally {
             missing: sent.acknowledged.iter().copied().collect(),
             ..Tally::default()
@@ -213,7 +213,7 @@ impl Tally {
 
     fn add(&mut self, event: &Event) {
         *self.kinds.entry(event.kind).or_default() += 1;
-        self.faults.extend(self.ledger.follow(event).err());
+        self.faults.extend(self.ledger.apply(event).err());
         self.last.insert(event.message, event.kind);
         if let Detail::Acceptance(acceptance) = &event.detail {
             if acceptance.is_report {
@@ -224,7 +224,7 @@ impl Tally {
         }
     }
 
-    fn of(&self, kind: Kind) -> usize {
+    fn count_of(&self, kind: Kind) -> usize {
         self.kinds.get(&kind).copied().unwrap_or(0)
     }
 }
@@ -259,10 +259,10 @@ async fn send_and_kill(
     admin: &QueueClient,
     routes: &str,
     count: usize,
-) -> Result<Sent> {
+) -> Result<SenderStats> {
     let (edge, sent, began) = (
         cluster.edges[0],
-        Arc::<Mutex<Sent>>::default(),
+        Arc::<Mutex<SenderStats>>::default(),
         Instant::now(),
     );
     let expiring = count / 100;
@@ -305,7 +305,7 @@ async fn send_and_kill(
 #[tokio::test(flavor = "multi_thread")]
 async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() {
     let count = size(3_000, 1_000_000);
-    let received = Arc::<Mutex<Received>>::default();
+    let received = Arc::<Mutex<ReceiverStats>>::default();
     let routes = routes(&received).await.unwrap();
     let mut cluster = Cluster::prepare(Spec {
         edges: 1,
@@ -318,7 +318,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
     let sent = send_and_kill(&mut cluster, &admin, &routes, count)
         .await
         .unwrap();
-    let queued = come_to_rest(&admin, &received).await;
+    let queued = retry_until_idle(&admin, &received).await;
     println!(
         "at rest after {:.1?}; still queued: {queued:?}",
         began.elapsed()
@@ -328,7 +328,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
 
     let events = Tally::read(&admin, &sent).await.unwrap();
     let received = std::mem::take(&mut *received.lock().unwrap());
-    let ends = [Delivered, Relayed, Bounced, Expired].map(|kind| events.of(kind));
+    let ends = [Delivered, Relayed, Bounced, Expired].map(|kind| events.count_of(kind));
     let (waiting, lost_replies) = (events.ledger.open.len(), events.unacknowledged.len());
     let mut answered = BTreeMap::<Kind, usize>::new();
     let mut differing = Vec::new();
@@ -345,7 +345,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
         "events: {:?}; {waiting} waiting, {} reports, {} gaps",
         events.kinds,
         events.reports,
-        events.of(Gap)
+        events.count_of(Gap)
     );
     println!(
         "sender: {} got 250; {} attempts got no reply, {lost_replies} of them were accepted",
@@ -368,9 +368,12 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
     println!("postroad report: {}", report["total"]);
 
     assert_eq!(events.faults.first(), None);
-    assert_eq!(events.of(Gap), 0);
+    assert_eq!(events.count_of(Gap), 0);
     assert!(waiting > 0 && !ends.contains(&0), "every outcome occurs");
-    assert_eq!(events.of(Accepted), ends.iter().sum::<usize>() + waiting);
+    assert_eq!(
+        events.count_of(Accepted),
+        ends.iter().sum::<usize>() + waiting
+    );
     assert_eq!(waiting, queued.unwrap());
 
     assert_eq!(events.missing.iter().next(), None);
@@ -381,11 +384,17 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
             .find(|to| !sent.unanswered.contains(to)),
         None
     );
-    assert_eq!(events.of(Accepted), count + lost_replies + received.reports);
+    assert_eq!(
+        events.count_of(Accepted),
+        count + lost_replies + received.reports
+    );
 
     assert_eq!(differing.first(), None);
-    assert_eq!(events.of(Accepted), received.outcomes.len());
-    assert_eq!(received.reports, events.of(Bounced) + events.of(Expired));
+    assert_eq!(events.count_of(Accepted), received.outcomes.len());
+    assert_eq!(
+        received.reports,
+        events.count_of(Bounced) + events.count_of(Expired)
+    );
     for (kind, count) in &events.kinds {
         assert_eq!(report["total"][kind.as_str()], *count, "{kind}");
     }

@@ -57,7 +57,7 @@ impl Connection {
 
 /// What the sender counted.
 #[derive(Default)]
-pub struct Sent {
+pub struct SenderStats {
     pub acknowledged: Vec<Ulid>,
     /// Recipients of attempts whose final dot got no reply. They were sent again, so the queue may have both.
     pub unanswered: Vec<String>,
@@ -69,7 +69,7 @@ pub fn send(
     port: u16,
     numbers: Range<usize>,
     domain: fn(usize) -> &'static str,
-    sent: &Arc<Mutex<Sent>>,
+    sent: &Arc<Mutex<SenderStats>>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     for first in 0..CONNECTIONS {
@@ -95,7 +95,7 @@ async fn attempt(
     port: u16,
     open: &mut Option<Connection>,
     to: &str,
-    sent: &Mutex<Sent>,
+    sent: &Mutex<SenderStats>,
 ) -> Result<()> {
     let mut edge = match open.take() {
         Some(edge) => edge,
@@ -127,7 +127,7 @@ async fn attempt(
 
 /// What the receivers counted.
 #[derive(Default)]
-pub struct Received {
+pub struct ReceiverStats {
     /// For each queue id, the event that the last reply must lead to.
     pub outcomes: HashMap<Ulid, Kind>,
     /// Messages that got 250 again.
@@ -137,7 +137,7 @@ pub struct Received {
 }
 
 /// Starts a receiver and returns its port. `script` is the outcome of a message's first attempt, and of later ones.
-pub async fn receive(script: [Kind; 2], received: Arc<Mutex<Received>>) -> Result<u16> {
+pub async fn receive(script: [Kind; 2], received: Arc<Mutex<ReceiverStats>>) -> Result<u16> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();
     tokio::spawn(async move {
@@ -148,7 +148,11 @@ pub async fn receive(script: [Kind; 2], received: Arc<Mutex<Received>>) -> Resul
     Ok(port)
 }
 
-async fn serve(stream: TcpStream, script: [Kind; 2], received: Arc<Mutex<Received>>) -> Result<()> {
+async fn serve(
+    stream: TcpStream,
+    script: [Kind; 2],
+    received: Arc<Mutex<ReceiverStats>>,
+) -> Result<()> {
     let mut relay = Connection::new(stream, "220 receiver.test\r\n")?;
     let mut is_report = false;
     loop {
@@ -176,7 +180,7 @@ async fn serve(stream: TcpStream, script: [Kind; 2], received: Arc<Mutex<Receive
     }
 }
 
-impl Received {
+impl ReceiverStats {
     fn answer(&mut self, id: Ulid, script: [Kind; 2], is_report: bool) -> &'static str {
         let outcome = script[usize::from(self.outcomes.contains_key(&id))];
         match self.outcomes.insert(id, outcome) {

@@ -5,8 +5,8 @@ use hickory_resolver::proto::op::ResponseCode;
 use tokio::net::TcpStream;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::double::{Double, code, records};
-use super::{INSIDE, PATIENCE, enter};
+use super::double::{FakeNameServer, code, records};
+use super::{INSIDE, WAIT_TIMEOUT, rerun_in_namespaces};
 
 /// Peer addresses of the queue nodes: a literal, and a name that has only an AAAA record.
 const PEERS: [&str; 3] = ["[::1]:7101", "six.test:7201", "[::1]:7301"];
@@ -18,7 +18,8 @@ async fn start(sink: &Sink) -> Cluster {
         ..Spec::full(&[("d0.test", sink.port)])
     };
     let mut cluster = Cluster::prepare(spec).unwrap();
-    let mut set = |node: &str, flag: &str, value: &str| cluster.change(node, flag, value).unwrap();
+    let mut set =
+        |node: &str, flag: &str, value: &str| cluster.set_argument(node, flag, value).unwrap();
     let initial = format!("1={},2={},3={}", PEERS[0], PEERS[1], PEERS[2]);
     for (id, peer) in (1..).zip(PEERS) {
         let node = format!("queue-{id}");
@@ -43,12 +44,12 @@ async fn start(sink: &Sink) -> Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
     if std::env::var_os(INSIDE).is_none() {
-        enter("names::ipv6::an_ipv6_cluster_relays_for_clients_of_both_families");
+        rerun_in_namespaces("names::ipv6::an_ipv6_cluster_relays_for_clients_of_both_families");
         return;
     }
     // The setting belongs to this test's network namespace.
     std::fs::write("/proc/sys/net/ipv6/bindv6only", "1").unwrap();
-    let _names = Double::at(53, |question, _| match question {
+    let _names = FakeNameServer::at(53, |question, _| match question {
         "six.test AAAA" => records(&["six.test AAAA ::1"]),
         "six.test A" => records(&[]),
         _ => code(ResponseCode::NXDomain),
@@ -65,14 +66,14 @@ async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
             ..Load::new(1, &["d0.test"])
         };
         let _client = Client::start_at(vec![edge.parse().unwrap()], load);
-        let until = Instant::now() + PATIENCE;
-        while sink.first(id).is_none() {
-            cluster.all_run().unwrap();
+        let until = Instant::now() + WAIT_TIMEOUT;
+        while sink.first_accepted_at(id).is_none() {
+            cluster.check_all_running().unwrap();
             assert!(Instant::now() < until, "mail sent to {edge} did not arrive");
             sleep(Duration::from_millis(20)).await;
         }
         let copies = sink.copies();
-        let header = String::from_utf8_lossy(&copies[&id][0].begin);
+        let header = String::from_utf8_lossy(&copies[&id][0].prefix);
         assert!(header.contains(literal), "{header}");
     }
     for host in ["127.0.0.1", "::1"] {
@@ -82,7 +83,7 @@ async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
         }
     }
     for node in cluster.names("") {
-        let log = cluster.all_said(&node).unwrap();
+        let log = cluster.full_log(&node).unwrap();
         assert!(!log.contains("::ffff:"), "{log}");
     }
 }

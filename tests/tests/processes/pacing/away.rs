@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{Internet, Record, Script};
+use harness::mailbox::{FakeInternet, Record, Script};
 use harness::process::{Client, Cluster, Load, size};
 use tokio::time::sleep_until;
 
-use super::relay::{self, SHOP, declared, mail, pacing};
-use super::{PATIENCE, delivered, ids};
-use crate::config::said;
+use super::relay::{self, SHOP, mail, pacing, provider_entry};
+use super::{WAIT_TIMEOUT, ids, wait_for_deliveries};
+use crate::config::describe_output;
 
 const MESSAGES: u64 = 600;
 /// Messages that are submitted at once, each over a connection of its own.
@@ -22,7 +22,7 @@ const DELAY: Duration = Duration::from_millis(100);
 /// The earliest notice that a RelayCluster may declare. Every item is due within about two minutes.
 const RETRY: &str = "retry: {firstSeconds: 30, maxSeconds: 120, delayNoticeAfterHours: 1}";
 /// Mail arrives within this after a long outage: a node leaves a dead host alone for up to twelve and a half minutes.
-const RETURN_FOUND: Duration = Duration::from_secs(20 * 60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Seconds after the first connection that are printed one by one.
 const SECONDS_SHOWN: u32 = 10;
 
@@ -39,7 +39,7 @@ async fn submit(cluster: &Cluster) {
         let last = (first + SESSIONS).min(MESSAGES);
         let clients: Vec<Client> = (first..last).map(start).collect();
         for mut client in clients {
-            client.done(PATIENCE).await.unwrap();
+            client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
         }
     }
 }
@@ -53,7 +53,7 @@ fn by_second(times: &[Instant], first: Instant) -> Vec<usize> {
     (0..SECONDS_SHOWN).map(count).collect()
 }
 
-fn print_return(record: &Record, back: Instant) {
+fn print_recovery(record: &Record, back: Instant) {
     let opened: Vec<Instant> = record.connections.iter().map(|one| one.begun).collect();
     let taken: Vec<Instant> = record.accepted.iter().map(|one| one.at).collect();
     let (first, last) = (opened[0], taken[taken.len() - 1]);
@@ -65,7 +65,7 @@ fn print_return(record: &Record, back: Instant) {
     println!(
         "away: at most {} connections at once, {} in all; the first came {:.1?} after the return, and all {} messages had arrived \
          {:.1?} after it",
-        record.most_open,
+        record.peak_open,
         opened.len(),
         first - back,
         taken.len(),
@@ -74,17 +74,17 @@ fn print_return(record: &Record, back: Instant) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_provider_that_was_away_gets_each_message_once_and_senders_one_notice() {
+async fn outage_causes_no_duplicates_and_one_delay_notification() {
     let is_full = size(false, true);
     let away = Duration::from_secs(size(20, 62 * 60));
     let script = Script {
         delay: DELAY,
         ..Script::new("big")
     };
-    let internet = Internet::start_without(vec![script, Script::new("shop")], "big").unwrap();
+    let internet = FakeInternet::start_without(vec![script, Script::new("shop")], "big").unwrap();
     let (big, shop) = (&internet.providers[0], &internet.providers[1]);
     let limits = format!("connections: {CONNECTIONS}");
-    let fields = format!("{}\n  {RETRY}", pacing(&[declared("big", &limits)]));
+    let fields = format!("{}\n  {RETRY}", pacing(&[provider_entry("big", &limits)]));
     let mut cluster = relay::cluster(1, 3, &internet, &fields).await;
     let admin = cluster.admin().unwrap();
 
@@ -93,12 +93,12 @@ async fn a_provider_that_was_away_gets_each_message_once_and_senders_one_notice(
     // The senders' own domain takes mail meanwhile. This message has the id after the last one.
     let own = mail(SHOP, MESSAGES..MESSAGES + 1, &["shop.test"]);
     let mut client = Client::start(&cluster.edges, own);
-    client.done(PATIENCE).await.unwrap();
-    delivered(shop, 1, PATIENCE).await;
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    wait_for_deliveries(shop, 1, WAIT_TIMEOUT).await;
     println!("away: {MESSAGES} messages wait; the provider returns after {away:?}");
 
     sleep_until((gone + away).into()).await;
-    cluster.all_run().unwrap();
+    cluster.check_all_running().unwrap();
     assert_eq!(big.read(|record| record.connections.len()), 0);
     println!("away: {} notices came meanwhile", shop.delivered() - 1);
     let back = Instant::now();
@@ -106,25 +106,28 @@ async fn a_provider_that_was_away_gets_each_message_once_and_senders_one_notice(
     if !is_full {
         let retry = ["queue", "retry", "--tenant", "shop", "--yes"];
         let output = cluster.postroad(&retry).await.unwrap();
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", describe_output(&output));
     }
-    delivered(big, MESSAGES as usize, size(PATIENCE, RETURN_FOUND)).await;
+    wait_for_deliveries(big, MESSAGES as usize, size(WAIT_TIMEOUT, RECOVERY_TIMEOUT)).await;
     // From an empty queue no copy and no notice can follow.
-    cluster.drained(&admin, PATIENCE).await.unwrap();
+    cluster
+        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .await
+        .unwrap();
 
     let record = big.record();
-    print_return(&record, back);
+    print_recovery(&record, back);
     assert_eq!(ids(big), (0..MESSAGES).collect::<Vec<u64>>());
     assert!(
-        record.most_open <= CONNECTIONS,
+        record.peak_open <= CONNECTIONS,
         "{} connections at once",
-        record.most_open
+        record.peak_open
     );
     // Every message arrived, so what its sender got is no report of a failure.
-    let first_told = if is_full { 0 } else { MESSAGES };
+    let first_notified = if is_full { 0 } else { MESSAGES };
     assert_eq!(
         ids(shop),
-        (first_told..=MESSAGES).collect::<Vec<u64>>(),
+        (first_notified..=MESSAGES).collect::<Vec<u64>>(),
         "one notice for each message after an hour, and none before"
     );
 }

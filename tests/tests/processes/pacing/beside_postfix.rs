@@ -9,14 +9,14 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use free_port::free_port;
-use harness::mailbox::{Internet, Provider};
+use harness::mailbox::{FakeInternet, Provider};
 use harness::netns::Namespace;
 use harness::postfix::{self, Postfix, Setup};
 use harness::process::node::program;
 use harness::process::{Client, Load};
 
 use super::relay::{SHOP, Up, mail};
-use super::{PATIENCE, documented, ids};
+use super::{WAIT_TIMEOUT, documented, ids};
 
 /// How long the comparison runs where the variable `MINUTES` does not say: past the end of Gmail's first ten minutes.
 const MINUTES: u32 = 15;
@@ -68,8 +68,8 @@ fn replies(provider: &Provider) -> BTreeMap<String, usize> {
 }
 
 async fn compare(minutes: u32) {
-    let theirs = Internet::at(53, 25, documented::scripts()).unwrap();
-    let ours = Internet::start(documented::scripts()).unwrap();
+    let theirs = FakeInternet::at(53, 25, documented::scripts()).unwrap();
+    let ours = FakeInternet::start(documented::scripts()).unwrap();
     let dir = tempfile::Builder::new()
         .prefix("postroad-pacing-")
         .tempdir_in("/var/tmp")
@@ -94,7 +94,7 @@ async fn compare(minutes: u32) {
     let mut to_postroad = Client::start(&[up.edge], load);
     for minute in 1..=minutes {
         tokio::time::sleep_until((begun + Duration::from_secs(60) * minute).into()).await;
-        up.process.runs().unwrap();
+        up.process.check_running().unwrap();
         let mut table = format!(
             "beside Postfix, minute {minute}: Postfix has accepted {} messages, Postroad {}",
             to_postfix.ledger.acked(),
@@ -115,15 +115,15 @@ async fn compare(minutes: u32) {
             println!(
                 "beside Postfix: {system} at {}: at most {} connections at once; refusals: {:?}",
                 provider.name,
-                provider.read(|record| record.most_open),
+                provider.read(|record| record.peak_open),
                 replies(provider)
             );
         }
     }
 
     // The figures compare something only if both took all the mail and reached every provider.
-    to_postfix.done(PATIENCE).await.unwrap();
-    to_postroad.done(PATIENCE).await.unwrap();
+    to_postfix.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    to_postroad.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     for (their, our) in theirs.providers.iter().zip(&ours.providers) {
         let name = &our.name;
         assert!(

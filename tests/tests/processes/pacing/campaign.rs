@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{Internet, Provider, Script};
+use harness::mailbox::{FakeInternet, Provider, Script};
 use harness::process::client::Outcome;
 use harness::process::{Client, Load, size};
 
-use super::relay::{self, BANK, NEWS, declared, mail, pacing};
-use super::{PATIENCE, delivered, eventually, percentiles};
+use super::relay::{self, BANK, NEWS, mail, pacing, provider_entry};
+use super::{WAIT_TIMEOUT, eventually, percentiles, wait_for_deliveries};
 
 /// The provider's rate, messages a second.
 const RATE: usize = 20;
@@ -34,9 +34,12 @@ fn arrivals(provider: &Provider, from: u64) -> BTreeMap<u64, Instant> {
 #[tokio::test(flavor = "multi_thread")]
 async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
     let (campaign, singles): (u64, u64) = size((3_000, 30), (200_000, 240));
-    let internet = Internet::start(vec![Script::new("slow")]).unwrap();
+    let internet = FakeInternet::start(vec![Script::new("slow")]).unwrap();
     let provider = &internet.providers[0];
-    let field = pacing(&[declared("slow", &format!("messagesPerSecond: {RATE}"))]);
+    let field = pacing(&[provider_entry(
+        "slow",
+        &format!("messagesPerSecond: {RATE}"),
+    )]);
     let mut cluster = relay::cluster(3, 3, &internet, &field).await;
     let admin = cluster.admin().unwrap();
 
@@ -46,12 +49,15 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
         ..mail(NEWS, 0..campaign, &[DOMAIN])
     };
     let mut client = Client::start(&cluster.edges, load);
-    client.done(PATIENCE * size(2, 30)).await.unwrap();
+    client
+        .wait_until_done(WAIT_TIMEOUT * size(2, 30))
+        .await
+        .unwrap();
     println!(
         "campaign: {campaign} messages accepted in {:.1?}",
         begun.elapsed()
     );
-    delivered(provider, 1, PATIENCE).await;
+    wait_for_deliveries(provider, 1, WAIT_TIMEOUT).await;
 
     let load = Load {
         connections: 1,
@@ -59,15 +65,15 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
         ..mail(BANK, campaign..campaign + singles, &[DOMAIN])
     };
     let mut client = Client::start(&cluster.edges, load);
-    let within = PAUSE * singles as u32 + PATIENCE;
+    let within = PAUSE * singles as u32 + WAIT_TIMEOUT;
     let mut killed = None;
     if size(false, true) {
-        client.acked(singles * 5 / 6, within).await.unwrap();
-        let leader = cluster.leads_most(&admin).await.unwrap();
-        let control = cluster.leads_control(&admin).as_ref() == Some(&leader);
+        client.wait_for_acks(singles * 5 / 6, within).await.unwrap();
+        let leader = cluster.busiest_leader(&admin).await.unwrap();
+        let control = cluster.control_leader(&admin).as_ref() == Some(&leader);
         println!(
             "campaign: killing {leader}, leader of the shards {:?}{}",
-            cluster.led_by(&admin, &leader),
+            cluster.shards_led_by(&admin, &leader),
             if control {
                 " and the control group"
             } else {
@@ -77,8 +83,8 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
         killed = Some(Instant::now());
         cluster.kill(&leader).unwrap();
     }
-    client.done(within).await.unwrap();
-    let arrived = eventually(PATIENCE, async || {
+    client.wait_until_done(within).await.unwrap();
+    let arrived = eventually(WAIT_TIMEOUT, async || {
         let arrived = arrivals(provider, campaign);
         match arrived.len() as u64 {
             got if got == singles => Ok(arrived),
@@ -87,7 +93,7 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
     })
     .await;
     let record = provider.record();
-    cluster.all_run().unwrap();
+    cluster.check_all_running().unwrap();
 
     let (mut calm, mut after_the_kill) = (Vec::new(), Vec::new());
     for (id, attempts) in client.ledger.attempts() {
@@ -111,7 +117,7 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
     }
     let of_campaign = record.accepted.iter().filter_map(|one| one.id());
     let gone = of_campaign.filter(|id| *id < campaign).count() as u64;
-    let most = record.most_mails_in_a_second();
+    let most = record.peak_mails_per_second();
     println!(
         "campaign: {gone} of its {campaign} messages arrived in {:.1?}; at most {most} MAIL in a second",
         begun.elapsed()

@@ -1,21 +1,21 @@
-//! `postroad pause`, `resume` and `why`, and the metric that says the same.
+//! `postroad pause`, `resume` and `wait_for_explanation`, and the metric that says the same.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{Internet, Script};
+use harness::mailbox::{FakeInternet, Script};
 use harness::process::{Client, Cluster};
 use tokio::time::sleep;
 
-use super::relay::{self, BANK, NEWS, SHOP, declared, mail, pacing};
-use super::{PATIENCE, delivered, eventually, ids};
-use crate::config::said;
+use super::relay::{self, BANK, NEWS, SHOP, mail, pacing, provider_entry};
+use super::{WAIT_TIMEOUT, eventually, ids, wait_for_deliveries};
+use crate::config::describe_output;
 
 /// Time for a pause to reach the delivery nodes, and for mail that is not held to arrive, on a loaded machine.
-const SETTLE: Duration = Duration::from_secs(2);
+const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 /// Resumed mail arrives within this: less than any retry would take.
-const RESUMED: Duration = Duration::from_secs(20);
-/// What the lines of `why` begin with.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// What the lines of `wait_for_explanation` begin with.
 const LABELS: [&str; 6] = [
     "Provider:",
     "Held by:",
@@ -29,20 +29,20 @@ const LABELS: [&str; 6] = [
 async fn pause(cluster: &Cluster, what: &[&str]) {
     let args = [&["pause"][..], what, &["--for", "1h"][..]].concat();
     let output = cluster.postroad(&args).await.unwrap();
-    assert!(output.status.success(), "{}", said(&output));
-    sleep(SETTLE).await;
+    assert!(output.status.success(), "{}", describe_output(&output));
+    sleep(PROPAGATION_DELAY).await;
 }
 
 async fn resume(cluster: &Cluster, what: &[&str]) {
     let args = [&["resume"][..], what].concat();
     let output = cluster.postroad(&args).await.unwrap();
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", describe_output(&output));
 }
 
 /// Submits messages, and gives the queue's id of the first.
 async fn send(cluster: &Cluster, sender: &str, ids: Range<u64>, domain: &str) -> String {
     let mut client = Client::start(&cluster.edges, mail(sender, ids, &[domain]));
-    client.done(PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let mut attempts = client.ledger.attempts().into_values().flatten();
     attempts.find_map(|attempt| attempt.queued_as).unwrap()
 }
@@ -52,18 +52,21 @@ fn line<'a>(text: &'a str, label: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(label))
 }
 
-fn says(text: &str, label: &str, words: &str) -> bool {
+fn line_contains(text: &str, label: &str, words: &str) -> bool {
     line(text, label).is_some_and(|line| line.to_lowercase().contains(words))
 }
 
-/// Asks `why` until its answer fits: mail takes a moment to reach a delivery node.
-async fn why(cluster: &Cluster, subject: &str, fits: impl Fn(&str) -> bool) {
-    let text = eventually(PATIENCE, async || {
+/// Asks `wait_for_explanation` until its answer fits: mail takes a moment to reach a delivery node.
+async fn wait_for_explanation(cluster: &Cluster, subject: &str, fits: impl Fn(&str) -> bool) {
+    let text = eventually(WAIT_TIMEOUT, async || {
         let output = cluster.postroad(&["why", subject]).await.unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         match output.status.success() && fits(&text) {
             true => Ok(text),
-            false => Err(format!("postroad why {subject}: {}", said(&output))),
+            false => Err(format!(
+                "postroad why {subject}: {}",
+                describe_output(&output)
+            )),
         }
     })
     .await;
@@ -75,14 +78,14 @@ fn explains_the_pause(text: &str, waiting: u64) -> bool {
     let counted = line(text, "Waiting:").unwrap_or_default();
     let mut numbers = counted.split(|c: char| !c.is_ascii_digit());
     LABELS.iter().all(|label| line(text, label).is_some())
-        && says(text, "Provider:", "big")
-        && says(text, "Held by:", "paused")
+        && line_contains(text, "Provider:", "big")
+        && line_contains(text, "Held by:", "paused")
         && numbers.find_map(|number| number.parse::<u64>().ok()) == Some(waiting)
 }
 
 /// Waits until some delivery node's metrics show the provider `big` as paused, or until none does.
 async fn metric_shows_the_pause(cluster: &Cluster, wanted: bool) {
-    eventually(PATIENCE, async || {
+    eventually(WAIT_TIMEOUT, async || {
         let mut series: Vec<String> = Vec::new();
         for name in cluster.names("delivery-") {
             let metrics = cluster.metrics(&name).await.unwrap();
@@ -104,48 +107,48 @@ async fn metric_shows_the_pause(cluster: &Cluster, wanted: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_provider_gets_no_mail_across_a_restart_until_it_is_resumed() {
-    let internet = Internet::start(vec![Script::new("big"), Script::new("other")]).unwrap();
+    let internet = FakeInternet::start(vec![Script::new("big"), Script::new("other")]).unwrap();
     let (big, other) = (&internet.providers[0], &internet.providers[1]);
     // Both are limited: once `other` gets mail after the restart, only the pause can hold that of `big`.
-    let entries = ["big", "other"].map(|name| declared(name, "connections: 5"));
+    let entries = ["big", "other"].map(|name| provider_entry(name, "connections: 5"));
     let mut cluster = relay::cluster(1, 2, &internet, &pacing(&entries)).await;
     send(&cluster, SHOP, 0..1, "a.big.test").await;
-    delivered(big, 1, PATIENCE).await;
+    wait_for_deliveries(big, 1, WAIT_TIMEOUT).await;
 
     pause(&cluster, &["big"]).await;
     let id = send(&cluster, SHOP, 1..8, "a.big.test").await;
     send(&cluster, SHOP, 100..103, "other.test").await;
-    delivered(other, 3, PATIENCE).await;
+    wait_for_deliveries(other, 3, WAIT_TIMEOUT).await;
     for subject in ["a.big.test", id.as_str()] {
-        why(&cluster, subject, |text| explains_the_pause(text, 7)).await;
+        wait_for_explanation(&cluster, subject, |text| explains_the_pause(text, 7)).await;
     }
     metric_shows_the_pause(&cluster, true).await;
     // A domain that no node has seen yet.
     send(&cluster, BANK, 8..10, "b.big.test").await;
-    sleep(SETTLE).await;
+    sleep(PROPAGATION_DELAY).await;
     assert_eq!(ids(big), [0], "mail passed the pause");
 
     for name in cluster.names("") {
-        cluster.terminate(&name, PATIENCE).await.unwrap();
+        cluster.terminate(&name, WAIT_TIMEOUT).await.unwrap();
     }
     relay::start_all(&mut cluster).await;
     send(&cluster, SHOP, 10..12, "a.big.test").await;
     send(&cluster, SHOP, 103..106, "other.test").await;
-    delivered(other, 6, PATIENCE).await;
-    sleep(SETTLE).await;
+    wait_for_deliveries(other, 6, WAIT_TIMEOUT).await;
+    sleep(PROPAGATION_DELAY).await;
     assert_eq!(ids(big), [0], "mail passed the pause after the restart");
 
     let begun = Instant::now();
     resume(&cluster, &["big"]).await;
-    delivered(big, 12, RESUMED).await;
+    wait_for_deliveries(big, 12, RESUME_TIMEOUT).await;
     println!("resume big: all arrived in {:.2?}", begun.elapsed());
     assert_eq!(ids(big), (0..12).collect::<Vec<u64>>());
     metric_shows_the_pause(&cluster, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_tenant_or_class_waits_while_other_mail_to_the_same_domain_goes() {
-    let internet = Internet::start(vec![Script::new("plain")]).unwrap();
+async fn pausing_tenant_or_class_does_not_affect_other_mail() {
+    let internet = FakeInternet::start(vec![Script::new("plain")]).unwrap();
     let provider = &internet.providers[0];
     let cluster = relay::cluster(1, 2, &internet, "").await;
     // The senders differ in nothing but what is paused. Each round has four messages that go, then four that wait.
@@ -157,14 +160,17 @@ async fn a_paused_tenant_or_class_waits_while_other_mail_to_the_same_domain_goes
         pause(&cluster, &what).await;
         let id = send(&cluster, held, middle..end, "plain.test").await;
         send(&cluster, SHOP, first..middle, "plain.test").await;
-        delivered(provider, middle as usize, PATIENCE).await;
-        why(&cluster, &id, |text| says(text, "Held by:", "paused")).await;
-        sleep(SETTLE).await;
+        wait_for_deliveries(provider, middle as usize, WAIT_TIMEOUT).await;
+        wait_for_explanation(&cluster, &id, |text| {
+            line_contains(text, "Held by:", "paused")
+        })
+        .await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(ids(provider), (0..middle).collect::<Vec<u64>>(), "{what:?}");
 
         let begun = Instant::now();
         resume(&cluster, &what).await;
-        delivered(provider, end as usize, RESUMED).await;
+        wait_for_deliveries(provider, end as usize, RESUME_TIMEOUT).await;
         println!("resume {what:?}: all arrived in {:.2?}", begun.elapsed());
         assert_eq!(ids(provider), (0..end).collect::<Vec<u64>>(), "{what:?}");
     }
@@ -172,13 +178,14 @@ async fn a_paused_tenant_or_class_waits_while_other_mail_to_the_same_domain_goes
 
 #[tokio::test(flavor = "multi_thread")]
 async fn why_names_the_field_that_sets_a_rate() {
-    let internet = Internet::start(vec![Script::new("slow")]).unwrap();
-    let field = pacing(&[declared("slow", "messagesPerSecond: 1")]);
+    let internet = FakeInternet::start(vec![Script::new("slow")]).unwrap();
+    let field = pacing(&[provider_entry("slow", "messagesPerSecond: 1")]);
     let cluster = relay::cluster(1, 2, &internet, &field).await;
     send(&cluster, SHOP, 0..100, "slow.test").await;
-    delivered(&internet.providers[0], 1, PATIENCE).await;
-    why(&cluster, "slow.test", |text| {
-        says(text, "Provider:", "slow") && says(text, "Set by:", "spec.pacing.providers")
+    wait_for_deliveries(&internet.providers[0], 1, WAIT_TIMEOUT).await;
+    wait_for_explanation(&cluster, "slow.test", |text| {
+        line_contains(text, "Provider:", "slow")
+            && line_contains(text, "Set by:", "spec.pacing.providers")
     })
     .await;
 }

@@ -44,14 +44,14 @@ pub fn more_than_allowed(minutes: u32) -> u64 {
 }
 
 /// A token bucket that begins full.
-struct Allowance {
+struct TokenBucket {
     tokens: f64,
     at: Instant,
 }
 
-impl Allowance {
-    fn new() -> Allowance {
-        Allowance {
+impl TokenBucket {
+    fn new() -> TokenBucket {
+        TokenBucket {
             tokens: f64::from(BURST),
             at: Instant::now(),
         }
@@ -90,7 +90,7 @@ fn gmail() -> Script {
         "alt1.gmail-smtp-in.l.google.com",
         "alt2.gmail-smtp-in.l.google.com",
     ];
-    let (mut allowance, mut refused_until) = (Allowance::new(), Instant::now());
+    let (mut allowance, mut refused_until) = (TokenBucket::new(), Instant::now());
     script("gmail", &hosts, move |step, now| match step {
         Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(GMAIL_CONNECTIONS),
         Step::Message if now < refused_until => Answer::Refuse(GMAIL_RATE),
@@ -107,7 +107,7 @@ fn microsoft() -> Script {
         "hotmail-com.olc.protection.outlook.com",
         "outlook-com.olc.protection.outlook.com",
     ];
-    let mut allowance = Allowance::new();
+    let mut allowance = TokenBucket::new();
     script("microsoft", &hosts, move |step, now| match step {
         Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(MICROSOFT_CONNECTIONS),
         Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(MICROSOFT_RATE),
@@ -121,7 +121,7 @@ fn yahoo() -> Script {
         "mta6.am0.yahoodns.net",
         "mta7.am0.yahoodns.net",
     ];
-    let mut allowance = Allowance::new();
+    let mut allowance = TokenBucket::new();
     script("yahoo", &hosts, move |step, now| match step {
         Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(YAHOO_VOLUME),
         Step::Mail { delivered } if delivered >= YAHOO_MESSAGES_PER_CONNECTION => Answer::HangUp,
@@ -132,7 +132,7 @@ fn yahoo() -> Script {
 
 fn orange() -> Script {
     let hosts = ["smtp-in.orange.fr", "smtp-in2.orange.fr"];
-    let mut allowance = Allowance::new();
+    let mut allowance = TokenBucket::new();
     script("orange", &hosts, move |step, now| match step {
         Step::Greeting { open } if open > ORANGE_CONNECTIONS => Answer::Refuse(ORANGE_TOO_MANY),
         Step::Mail { delivered } if delivered >= ORANGE_MESSAGES_PER_CONNECTION => Answer::HangUp,

@@ -3,25 +3,25 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{Internet, Provider, Record, Script};
+use harness::mailbox::{FakeInternet, Provider, Record, Script};
 use harness::process::{Client, Cluster, size};
 use tokio::time::{sleep, sleep_until};
 
-use super::relay::{self, SHOP, declared, mail, pacing};
-use super::{PATIENCE, delivered, eventually, percentiles};
+use super::relay::{self, SHOP, mail, pacing, provider_entry};
+use super::{WAIT_TIMEOUT, eventually, percentiles, wait_for_deliveries};
 
 /// The provider's rate, messages a second.
 const RATE: usize = 10;
 /// Messages beyond what the rate lets through, so that the surviving nodes never run dry.
 const BACKLOG: u64 = 1_500;
 /// How long the leader stays dead: longer than an election takes.
-const LEADER_AWAY: Duration = Duration::from_secs(3);
+const LEADER_DOWNTIME: Duration = Duration::from_secs(3);
 const DOMAINS: [&str; 4] = ["a.big.test", "b.big.test", "c.big.test", "d.big.test"];
 
 /// Kills a delivery node that has a connection to the provider.
-async fn kill_a_holder(cluster: &mut Cluster, provider: &Provider) {
-    let name = eventually(PATIENCE, async || {
-        for host in provider.read(Record::holders) {
+async fn kill_connected_node(cluster: &mut Cluster, provider: &Provider) {
+    let name = eventually(WAIT_TIMEOUT, async || {
+        for host in provider.read(Record::open_ehlo_names) {
             let name = host.split('.').next().unwrap_or_default();
             if cluster.process(name).is_ok() {
                 return Ok(name.to_owned());
@@ -36,7 +36,7 @@ async fn kill_a_holder(cluster: &mut Cluster, provider: &Provider) {
 /// How many nodes had delivered by then.
 fn nodes(record: &Record, until: Instant) -> usize {
     let accepted = record.accepted.iter().filter(|one| one.at <= until);
-    let names: BTreeSet<&str> = accepted.map(|one| one.by.as_str()).collect();
+    let names: BTreeSet<&str> = accepted.map(|one| one.ehlo_name.as_str()).collect();
     names.len()
 }
 
@@ -48,43 +48,48 @@ async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
         delay,
         ..Script::new("big")
     };
-    let internet = Internet::start(vec![script]).unwrap();
+    let internet = FakeInternet::start(vec![script]).unwrap();
     let provider = &internet.providers[0];
     let limits = format!("connections: {connections}, messagesPerSecond: {RATE}");
-    let field = pacing(&[declared("big", &limits)]);
+    let field = pacing(&[provider_entry("big", &limits)]);
     let mut cluster = relay::cluster(3, 6, &internet, &field).await;
     let admin = cluster.admin().unwrap();
     let count = seconds * RATE as u64 + BACKLOG;
     let mut client = Client::start(&cluster.edges, mail(SHOP, 0..count, &DOMAINS));
-    delivered(provider, 1, PATIENCE).await;
+    wait_for_deliveries(provider, 1, WAIT_TIMEOUT).await;
     let first = provider.read(|record| record.accepted[0].at);
     let at_percent = |percent: u32| sleep_until((first + time * percent / 100).into());
 
     at_percent(20).await;
     let first_kill = Instant::now();
-    kill_a_holder(&mut cluster, provider).await;
+    kill_connected_node(&mut cluster, provider).await;
 
     at_percent(40).await;
-    let leader = eventually(PATIENCE, async || {
-        let leader = cluster.leads_control(&admin);
+    let leader = eventually(WAIT_TIMEOUT, async || {
+        let leader = cluster.control_leader(&admin);
         leader.ok_or_else(|| "the control group has no leader".to_owned())
     })
     .await;
     cluster.kill(&leader).unwrap();
-    sleep(LEADER_AWAY).await;
+    sleep(LEADER_DOWNTIME).await;
     cluster.spawn(&leader).unwrap();
 
     at_percent(75).await;
-    kill_a_holder(&mut cluster, provider).await;
+    kill_connected_node(&mut cluster, provider).await;
 
     at_percent(100).await;
     // A relay that stands still exceeds no limit either. More than can be under way must arrive after the last kill.
-    delivered(provider, provider.delivered() + connections + 1, PATIENCE).await;
+    wait_for_deliveries(
+        provider,
+        provider.delivered() + connections + 1,
+        WAIT_TIMEOUT,
+    )
+    .await;
     let (record, end) = (provider.record(), Instant::now());
-    client.done(PATIENCE).await.unwrap();
-    cluster.all_run().unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    cluster.check_all_running().unwrap();
 
-    let (most, took) = (record.most_mails_in_a_second(), end - first);
+    let (most, took) = (record.peak_mails_per_second(), end - first);
     let used = 100.0 * record.accepted.len() as f64 / (took.as_secs_f64() * RATE as f64);
     let gaps = record.accepted.windows(2).map(|two| two[1].at - two[0].at);
     println!(
@@ -92,15 +97,15 @@ async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
          at most {} connection(s) at once and {most} MAIL in a second; {} connections in all; {} nodes delivered, {} before the first kill",
         record.accepted.len(),
         gaps.max().unwrap_or_default(),
-        record.most_open,
+        record.peak_open,
         record.connections.len(),
         nodes(&record, end),
         nodes(&record, first_kill),
     );
     assert!(
-        record.most_open <= connections,
+        record.peak_open <= connections,
         "{} connections at once",
-        record.most_open
+        record.peak_open
     );
     assert!(most <= RATE, "{most} MAIL commands in one second");
     (record, first_kill)
@@ -119,7 +124,7 @@ async fn limits_hold_with_one_connection() {
     for two in record.connections.windows(2) {
         let free = two[1].begun - two[0].ended.unwrap();
         all.push(free);
-        if two[0].by != two[1].by {
+        if two[0].ehlo_name != two[1].ehlo_name {
             to_another.push(free);
         }
     }

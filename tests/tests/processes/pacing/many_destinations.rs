@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use harness::child::cpu;
-use harness::mailbox::{Internet, Mx, Provider, Script};
+use harness::mailbox::{FakeInternet, Mx, Provider, Script};
 use harness::process::{Client, Load, size};
 
-use super::relay::{SHOP, Up, declared, mail, pacing};
-use super::{PATIENCE, eventually, ids};
+use super::relay::{SHOP, Up, mail, pacing, provider_entry};
+use super::{WAIT_TIMEOUT, eventually, ids};
 
 const PROVIDERS: usize = 20;
 /// Sessions that submit the mail: many appends share one fsync.
@@ -26,10 +26,10 @@ fn script(number: usize) -> Script {
 async fn every_domain_gets_its_message_once_within_its_providers_rate() {
     let (count, seconds): (usize, usize) = size((2_000, 10), (100_000, 120));
     let rate = (count / PROVIDERS).div_ceil(seconds);
-    let internet = Internet::start((0..PROVIDERS).map(script).collect()).unwrap();
+    let internet = FakeInternet::start((0..PROVIDERS).map(script).collect()).unwrap();
     let providers = &internet.providers;
     let limits = format!("messagesPerSecond: {rate}");
-    let entry = |provider: &Provider| declared(&provider.name, &limits);
+    let entry = |provider: &Provider| provider_entry(&provider.name, &limits);
     let entries: Vec<String> = providers.iter().map(entry).collect();
     let mut up = Up::start(&internet, &pacing(&entries)).await;
 
@@ -39,13 +39,16 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
         domains: (0..count).map(domain).collect(),
         ..mail(SHOP, 0..count as u64, &[])
     };
-    let (pid, within) = (up.process.pid(), PATIENCE * size(2, 20));
+    let (pid, within) = (up.process.pid(), WAIT_TIMEOUT * size(2, 20));
     let (idle_memory, idle_cpu) = (up.process.memory().unwrap(), cpu(&[pid]));
     let begun = Instant::now();
-    Client::start(&[up.edge], load).done(within).await.unwrap();
+    Client::start(&[up.edge], load)
+        .wait_until_done(within)
+        .await
+        .unwrap();
     let accepted = begun.elapsed();
     eventually(within, async || {
-        up.process.runs().unwrap();
+        up.process.check_running().unwrap();
         match providers.iter().map(Provider::delivered).sum::<usize>() {
             got if got >= count => Ok(()),
             got => Err(format!("{got} of {count} messages arrived")),
@@ -64,7 +67,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
 
     // After its end no copy can follow.
     up.process.terminate().unwrap();
-    up.process.end(PATIENCE).await.unwrap();
+    up.process.end(WAIT_TIMEOUT).await.unwrap();
     for (number, provider) in providers.iter().enumerate() {
         let (name, record) = (&provider.name, provider.record());
         let sent: Vec<u64> = (number as u64..count as u64).step_by(PROVIDERS).collect();
@@ -74,7 +77,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
             sent.len(),
             record.accepted.len()
         );
-        let most = record.most_mails_in_a_second();
+        let most = record.peak_mails_per_second();
         assert!(most <= rate, "{name}: {most} MAIL commands in one second");
     }
     for (number, kind) in [(0, "one MX set"), (1, "an MX name for each domain")] {
@@ -82,7 +85,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
         println!(
             "{count} destinations: a provider with {kind} had {} connections, at most {} at once",
             record.connections.len(),
-            record.most_open
+            record.peak_open
         );
     }
 }

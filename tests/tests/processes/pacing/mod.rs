@@ -17,24 +17,24 @@ use std::time::{Duration, Instant};
 use harness::mailbox::Provider;
 
 /// What takes longer on a loaded machine does not work.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two looks at something that is waited for.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Looks until there is a value; fails with the last error when the time is over.
-async fn eventually<T>(within: Duration, mut look: impl AsyncFnMut() -> Result<T, String>) -> T {
+async fn eventually<T>(within: Duration, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();
     loop {
-        match look().await {
+        match check().await {
             Ok(value) => return value,
             Err(last) => assert!(begun.elapsed() < within, "after {within:?}: {last}"),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until a provider has accepted so many messages.
-async fn delivered(provider: &Provider, count: usize, within: Duration) {
+async fn wait_for_deliveries(provider: &Provider, count: usize, within: Duration) {
     eventually(within, async || match provider.delivered() {
         got if got >= count => Ok(()),
         got => Err(format!("{} has {got} of {count} messages", provider.name)),

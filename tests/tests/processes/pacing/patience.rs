@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{Answer, Internet, Script, Step};
+use harness::mailbox::{Answer, FakeInternet, Script, Step};
 use harness::process::{Client, Load};
 
 use super::relay::{SHOP, Up, mail};
-use super::{PATIENCE, delivered, eventually, ids};
+use super::{WAIT_TIMEOUT, eventually, ids, wait_for_deliveries};
 
 const MESSAGES: usize = 12;
 /// The time after the first refusal in which refusals are counted: less than the pause that such a reply causes.
@@ -19,7 +19,7 @@ const BUSY: Duration = Duration::from_secs(3);
 const RETRY: &str = "retry: {firstSeconds: 30, maxSeconds: 30}";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_provider_that_says_later_is_left_alone_and_then_gets_all_its_mail() {
+async fn relay_backs_off_from_throttling_provider_then_delivers() {
     let mut busy_until: Option<Instant> = None;
     let script = Script {
         behaviour: Box::new(move |step: Step, now: Instant| {
@@ -31,7 +31,7 @@ async fn a_provider_that_says_later_is_left_alone_and_then_gets_all_its_mail() {
         }),
         ..Script::new("busy")
     };
-    let internet = Internet::start(vec![script]).unwrap();
+    let internet = FakeInternet::start(vec![script]).unwrap();
     let provider = &internet.providers[0];
     let up = Up::start(&internet, RETRY).await;
     let load = Load {
@@ -39,9 +39,9 @@ async fn a_provider_that_says_later_is_left_alone_and_then_gets_all_its_mail() {
         ..mail(SHOP, 0..MESSAGES as u64, &["busy.test"])
     };
     let mut client = Client::start(&[up.edge], load);
-    client.done(PATIENCE).await.unwrap();
+    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
 
-    let first = eventually(PATIENCE, async || {
+    let first = eventually(WAIT_TIMEOUT, async || {
         let first = provider.read(|record| record.refusals.first().map(|(at, _)| *at));
         first.ok_or_else(|| "no message was offered".to_owned())
     })
@@ -55,7 +55,7 @@ async fn a_provider_that_says_later_is_left_alone_and_then_gets_all_its_mail() {
     );
     assert!(early <= REFUSALS_MAX, "{early} refusals in {WINDOW:?}");
 
-    delivered(provider, MESSAGES, Duration::from_secs(60)).await;
+    wait_for_deliveries(provider, MESSAGES, Duration::from_secs(60)).await;
     println!(
         "patience: all had arrived {:.1?} after the provider took mail again",
         (first + BUSY).elapsed()

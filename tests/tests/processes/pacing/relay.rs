@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use free_port::free_port;
-use harness::mailbox::{Internet, Script};
+use harness::mailbox::{FakeInternet, Script};
 use harness::process::node::{Process, program};
 use harness::process::{Cluster, Load, Spec};
 use harness::program::DISK_BYTES;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-use super::{PATIENCE, eventually};
+use super::{WAIT_TIMEOUT, eventually};
 
 /// A sender of the tenant `shop`, class `default`.
 pub const SHOP: &str = "orders@shop.test";
@@ -20,7 +20,7 @@ pub const NEWS: &str = "news@news.test";
 pub const BANK: &str = "alerts@bank.test";
 
 /// An entry of `spec.pacing.providers` for the hosts of [`Script::new`].
-pub fn declared(name: &str, limits: &str) -> String {
+pub fn provider_entry(name: &str, limits: &str) -> String {
     let suffix = Script::suffix(name);
     format!("{{name: {name}, mx: [{suffix}], limits: {{{limits}}}}}")
 }
@@ -65,13 +65,18 @@ pub fn mail(sender: &str, ids: std::ops::Range<u64>, domains: &[&str]) -> Load {
     Load {
         first: ids.start,
         sender: sender.to_owned(),
-        octets: (0, 0),
+        size_range: (0, 0),
         ..Load::new(ids.end - ids.start, domains)
     }
 }
 
 /// Starts queue nodes, one edge and delivery nodes that know no other name server than that of `internet`.
-pub async fn cluster(queues: u32, deliveries: u32, internet: &Internet, field: &str) -> Cluster {
+pub async fn cluster(
+    queues: u32,
+    deliveries: u32,
+    internet: &FakeInternet,
+    field: &str,
+) -> Cluster {
     let mut spec = Spec {
         queues,
         edges: 1,
@@ -86,7 +91,9 @@ pub async fn cluster(queues: u32, deliveries: u32, internet: &Internet, field: &
     declare(&cluster.files(), field);
     let resolver = internet.resolver.to_string();
     for name in cluster.names("delivery-") {
-        cluster.change(&name, "--resolver", &resolver).unwrap();
+        cluster
+            .set_argument(&name, "--resolver", &resolver)
+            .unwrap();
     }
     start_all(&mut cluster).await;
     cluster
@@ -112,7 +119,7 @@ pub struct Up {
 
 impl Up {
     /// It knows no other name server than that of `internet`.
-    pub async fn start(internet: &Internet, field: &str) -> Up {
+    pub async fn start(internet: &FakeInternet, field: &str) -> Up {
         let (dir, edge) = (tempfile::tempdir().unwrap(), free_port().unwrap());
         let (files, log) = (dir.path().join("files"), dir.path().join("up.log"));
         std::fs::create_dir(&files).unwrap();
@@ -129,8 +136,8 @@ impl Up {
             "--hostname=relay.test".to_owned(),
         ];
         let mut process = Process::start(program().unwrap(), "up", &args, &log, None).unwrap();
-        eventually(PATIENCE, async || {
-            process.runs().unwrap();
+        eventually(WAIT_TIMEOUT, async || {
+            process.check_running().unwrap();
             let connected = TcpStream::connect(("127.0.0.1", edge)).await;
             connected.map_err(|error| format!("postroad up does not listen: {error}"))
         })

@@ -75,7 +75,7 @@ async fn mail_throughput_with_a_sink_and_without() {
             seconds[turn] = start.elapsed().as_secs_f64();
             tokio::time::sleep(SETTLE).await;
             // Late webhooks must not slow down the next relay's turn.
-            let events = 2 * relays[2].hop.count() as u64;
+            let events = 2 * relays[2].next_hop.count() as u64;
             eventually("the events", async || {
                 received.load(Ordering::Relaxed) >= events
             })

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 pub const DOMAIN: &str = "hooks.test";
 /// Only a test that fails waits so long.
-pub const PATIENCE: Duration = Duration::from_secs(240);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub fn page() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/webhooks.md")).unwrap()
@@ -27,26 +27,29 @@ pub fn block(section: &str, language: &str) -> String {
 pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
-        assert!(began.elapsed() < PATIENCE, "timed out waiting for {what}");
+        assert!(
+            began.elapsed() < WAIT_TIMEOUT,
+            "timed out waiting for {what}"
+        );
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
 }
 
 pub struct Relay {
     pub cluster: Cluster,
-    pub hop: Sink,
+    pub next_hop: Sink,
 }
 
 impl Relay {
     /// The sink's secret exists, but no sink is declared yet.
     pub async fn start(queues: u32, deliveries: u32, shards: u32) -> Relay {
-        let hop = Sink::start().await.unwrap();
+        let next_hop = Sink::start().await.unwrap();
         let spec = Spec {
             queues,
             deliveries,
             shards,
             edges: 1,
-            ..Spec::full(&[(DOMAIN, hop.port)])
+            ..Spec::full(&[(DOMAIN, next_hop.port)])
         };
         let cluster = Cluster::start(spec).await.unwrap();
         let made = Command::new("bash")
@@ -55,7 +58,7 @@ impl Relay {
             .current_dir(cluster.files())
             .status();
         assert!(made.unwrap().success());
-        Relay { cluster, hop }
+        Relay { cluster, next_hop }
     }
 
     pub fn secret(&self, file: &str) -> PathBuf {
@@ -108,18 +111,18 @@ impl Relay {
 
     /// Sends further messages, and waits until the next hop has them. Message N goes to `rN@`.
     pub async fn send(&self, count: u64) {
-        let (began, first) = (Instant::now(), self.hop.count() as u64);
+        let (began, first) = (Instant::now(), self.next_hop.count() as u64);
         let load = Load {
             first,
             connections: 32,
             ..Load::new(count, &[DOMAIN])
         };
         Client::start(&self.cluster.edges, load)
-            .done(PATIENCE)
+            .wait_until_done(WAIT_TIMEOUT)
             .await
             .unwrap();
-        while (self.hop.count() as u64) < first + count {
-            assert!(began.elapsed() < PATIENCE, "the mail was not delivered");
+        while (self.next_hop.count() as u64) < first + count {
+            assert!(began.elapsed() < WAIT_TIMEOUT, "the mail was not delivered");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

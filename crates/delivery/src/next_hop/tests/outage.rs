@@ -41,16 +41,16 @@ struct Node {
     next_hop: Arc<NextHopQueue>,
     rng: SmallRng,
     /// Items that are back in the shard's queue.
-    queued: Vec<Work>,
+    queued: Vec<DeliveryItem>,
     /// The queue hands out nothing before then.
     busy_until: Instant,
     dialing: u32,
-    standing: u32,
+    established: u32,
     offers: u32,
     failed_dials: u32,
     most_connections: u32,
     /// When its first connection stood.
-    back: Option<Instant>,
+    reconnected_at: Option<Instant>,
     /// The numbers of the items that the host took.
     taken: Vec<u32>,
 }
@@ -63,31 +63,31 @@ impl Node {
             queued: (0..ITEMS).map(work).collect(),
             busy_until: now,
             dialing: 0,
-            standing: 0,
+            established: 0,
             offers: 0,
             failed_dials: 0,
             most_connections: 0,
-            back: None,
+            reconnected_at: None,
             taken: Vec::new(),
         }
     }
 
     fn step(&mut self, is_up: bool, now: Instant) {
-        let (dialing, standing) = (self.dialing, self.standing);
+        let (dialing, established) = (self.dialing, self.established);
         if now >= self.busy_until {
             self.offer(now);
         }
-        for _ in 0..standing {
+        for _ in 0..established {
             self.serve(now);
         }
         for _ in 0..dialing {
             assert!(self.next_hop.may_dial(false, now));
             match is_up {
-                true => self.stand(now),
+                true => self.establish(now),
                 false => self.fail(now),
             }
         }
-        assert_eq!(self.next_hop.open(), self.dialing + self.standing);
+        assert_eq!(self.next_hop.open(), self.dialing + self.established);
         self.most_connections = self.most_connections.max(self.next_hop.open());
     }
 
@@ -105,11 +105,14 @@ impl Node {
 
     fn fail(&mut self, now: Instant) {
         self.failed_dials += 1;
-        if !self.next_hop.has_others(false, now) {
+        if !self.next_hop.record_connect_failure(false, now) {
             let chance: u8 = self.rng.random();
-            match self.next_hop.failed(Why::Unreached, "gone", now, chance) {
+            match self
+                .next_hop
+                .record_failure(PauseCause::Unreachable, "gone", now, chance)
+            {
                 Some(pause) => {
-                    self.busy_until = now + pause.time;
+                    self.busy_until = now + pause.duration;
                     self.queued.extend(self.next_hop.drain());
                     // An item that was on its way meanwhile causes no dial.
                     let late = self.next_hop.enqueue(work(ITEMS), now);
@@ -122,30 +125,30 @@ impl Node {
         self.end(true, now);
     }
 
-    fn stand(&mut self, now: Instant) {
-        self.back.get_or_insert(now);
+    fn establish(&mut self, now: Instant) {
+        self.reconnected_at.get_or_insert(now);
         self.dialing -= 1;
-        self.standing += 1;
-        self.dialing += self.next_hop.standing(true, now) as u32;
+        self.established += 1;
+        self.dialing += self.next_hop.set_established(true, now) as u32;
     }
 
     fn serve(&mut self, now: Instant) {
         let Some((work, _pass)) = self.next_hop.next(false, now) else {
-            self.standing -= 1;
+            self.established -= 1;
             return self.end(false, now);
         };
         self.taken.push(work.item.number);
-        self.dialing += u32::from(self.next_hop.succeeded(true, now));
+        self.dialing += u32::from(self.next_hop.record_transaction(true, now));
     }
 
     /// A connection's task ends, and may start others.
     fn end(&mut self, is_dialing: bool, now: Instant) {
-        self.dialing += u32::from(self.next_hop.ended(is_dialing, now));
-        self.dialing += u32::from(self.next_hop.closed(now));
+        self.dialing += u32::from(self.next_hop.connection_ended(is_dialing, now));
+        self.dialing += u32::from(self.next_hop.connection_closed(now));
     }
 
     /// One connection at first. Each further one is earned by about as many successes as there are connections.
-    fn assert_connections_are_earned(&self) {
+    fn assert_slow_start(&self) {
         let (open, successes) = (self.next_hop.open() as usize, self.taken.len());
         let needed: usize = (1..open.saturating_sub(1)).sum();
         assert!(
@@ -156,7 +159,7 @@ impl Node {
 }
 
 #[test]
-fn a_site_that_is_away_for_an_hour_is_seldom_dialed_and_meets_no_herd() {
+fn long_outage_backs_off_and_avoids_thundering_herd() {
     let mut now = Instant::now();
     let returned = now + OUTAGE;
     let mut nodes: Vec<Node> = (0..NODES).map(|seed| Node::new(seed, now)).collect();
@@ -174,20 +177,20 @@ fn a_site_that_is_away_for_an_hour_is_seldom_dialed_and_meets_no_herd() {
         assert!(now < returned + PAUSE_MAX * 2, "items are left");
         for node in &mut nodes {
             node.step(true, now);
-            node.assert_connections_are_earned();
+            node.assert_slow_start();
         }
         now += STEP;
     }
-    let after = |node: &Node| node.back.unwrap() - returned;
-    let mut back: Vec<Duration> = nodes.iter().map(after).collect();
-    back.sort_unstable();
+    let after = |node: &Node| node.reconnected_at.unwrap() - returned;
+    let mut reconnected_at: Vec<Duration> = nodes.iter().map(after).collect();
+    reconnected_at.sort_unstable();
     println!(
-        "outage: the nodes came back with one connection each after {back:.1?}; all {} items were taken after {:.1?}",
+        "outage: the nodes came back with one connection each after {reconnected_at:.1?}; all {} items were taken after {:.1?}",
         NODES * u64::from(ITEMS),
         now - returned
     );
-    let (first, last) = (back[0], back[back.len() - 1]);
-    assert!(back.windows(2).all(|two| two[0] < two[1]));
+    let (first, last) = (reconnected_at[0], reconnected_at[reconnected_at.len() - 1]);
+    assert!(reconnected_at.windows(2).all(|two| two[0] < two[1]));
     assert!(last - first >= SPREAD_MIN && last <= PAUSE_MAX);
     for mut node in nodes {
         assert_eq!(node.most_connections, CONNECTIONS_MAX);
@@ -212,13 +215,13 @@ spec:
 fn a_metered_site_sends_only_while_it_has_a_share() {
     let catalog = resource::load_dir(vec![("relay.yaml".into(), LIMITED.into())]).unwrap();
     let (limits, now) = (Arc::new(Limits::default()), Instant::now());
-    limits.declare(&catalog);
+    limits.apply_catalog(&catalog);
     let next_hop = site("mx.big-mail.test", limits, now);
     for number in 0..10 {
         let enqueued = next_hop.enqueue(work(number), now);
         assert!(matches!(enqueued, Enqueued::Waits), "{enqueued:?}");
     }
-    assert_eq!(next_hop.kick(now), 0);
+    assert_eq!(next_hop.wake_connections(now), 0);
     assert!(next_hop.next(true, now).is_none());
 
     let demand = next_hop.demand(now).expect("the allocator hears of it");
@@ -235,10 +238,10 @@ fn a_metered_site_sends_only_while_it_has_a_share() {
         next_hop.apply(share, now, at);
     };
     answer(0, now);
-    assert_eq!(next_hop.kick(now), 2);
+    assert_eq!(next_hop.wake_connections(now), 2);
     for _ in 0..2 {
         assert!(next_hop.may_dial(false, now));
-        next_hop.standing(true, now);
+        next_hop.set_established(true, now);
     }
     assert!(next_hop.next(true, now).is_none(), "a slot is no permit");
     answer(1, now);
@@ -250,10 +253,10 @@ fn a_metered_site_sends_only_while_it_has_a_share() {
     assert!(next_hop.next(false, end - STEP).is_some());
     // The second permit is fresh, but its share is over.
     assert!(next_hop.next(true, end).is_none());
-    assert!(next_hop.is_crowded(end) && !next_hop.may_dial(true, end));
+    assert!(next_hop.exceeds_share(end) && !next_hop.may_dial(true, end));
     for _ in 0..2 {
-        assert!(!next_hop.ended(false, end) && !next_hop.closed(end));
+        assert!(!next_hop.connection_ended(false, end) && !next_hop.connection_closed(end));
     }
-    assert_eq!((next_hop.kick(end), next_hop.open()), (0, 0));
+    assert_eq!((next_hop.wake_connections(end), next_hop.open()), (0, 0));
     assert_eq!(next_hop.drain().len(), 8);
 }

@@ -59,7 +59,7 @@ impl Chain {
     }
 
     /// What somebody shows who has copied the certificates and lacks their key.
-    pub fn copied(self) -> Chain {
+    pub fn with_wrong_key(self) -> Chain {
         let key = KeyPair::generate().unwrap();
         Chain { key, ..self }
     }
@@ -67,7 +67,7 @@ impl Chain {
     /// The usages 1 and 3 name the host's own certificate, the others its issuer's.
     pub fn tlsa(&self, usage: u8, selector: u8, matching: u8) -> Tlsa {
         let der = &self.certificates[usize::from(usage.is_multiple_of(2))];
-        let certificate = keys::Certificate::of(der).unwrap();
+        let certificate = keys::Certificate::from_der(der).unwrap();
         let selected = [certificate.der, certificate.public_key][usize::from(selector)].clone();
         let data = match matching {
             0 => selected,

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use tracing::subscriber::DefaultGuard;
 
 #[derive(Clone, Default)]
-pub struct Lines(Arc<Mutex<Vec<u8>>>);
+pub struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
-impl io::Write for Lines {
-    fn write(&mut self, octets: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().write(octets)
+impl io::Write for LogCapture {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -18,10 +18,10 @@ impl io::Write for Lines {
     }
 }
 
-impl Lines {
+impl LogCapture {
     /// Of this thread, until the guard is dropped.
-    pub fn begin() -> (Lines, DefaultGuard) {
-        let lines = Lines::default();
+    pub fn begin() -> (LogCapture, DefaultGuard) {
+        let lines = LogCapture::default();
         let to = lines.clone();
         let log = tracing_subscriber::fmt()
             .with_ansi(false)

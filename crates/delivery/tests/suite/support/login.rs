@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use sasl::server::{Exchange, Login, Step};
-use sasl::{Mechanism, SALT_OCTETS, Verifier, line};
+use sasl::{Mechanism, SALT_BYTES, Verifier, line};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
-use super::remote::Seen;
+use super::remote::RemoteState;
 
 #[derive(Default)]
 pub struct Accounts {
@@ -30,7 +30,7 @@ impl Accounts {
             mechanisms,
             unusable: None,
             secrets: accounts
-                .map(|(who, secret)| (who, secret.to_owned()))
+                .map(|(authenticated_user, secret)| (authenticated_user, secret.to_owned()))
                 .into(),
             tried: Vec::new(),
         }
@@ -56,8 +56,8 @@ impl Accounts {
 }
 
 /// After `AUTH`. Gives who is logged in; nobody has no name.
-pub async fn take<S: AsyncRead + AsyncWrite + Unpin>(
-    seen: &Mutex<Seen>,
+pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
+    seen: &Mutex<RemoteState>,
     command: &str,
     socket: &mut BufReader<S>,
 ) -> Option<String> {
@@ -68,7 +68,7 @@ pub async fn take<S: AsyncRead + AsyncWrite + Unpin>(
         Some(initial) => exchange.response(&line::decode(initial)?).ok()?,
         None => Step::Challenge(exchange.opening()),
     };
-    let mut who = String::new();
+    let mut authenticated_user = String::new();
     loop {
         step = match step {
             Step::Challenge(octets) => {
@@ -82,14 +82,16 @@ pub async fn take<S: AsyncRead + AsyncWrite + Unpin>(
                 let seen = seen.lock().unwrap();
                 let password = seen.accounts.secrets.get(username.as_str()).cloned();
                 let verifier =
-                    Verifier::of_password(&password.unwrap_or_default(), [7; SALT_OCTETS]);
+                    Verifier::from_password(&password.unwrap_or_default(), [7; SALT_BYTES]);
                 exchange.verifiers(vec![verifier], "r3mote")
             }
             Step::Ask(login) => {
                 let accounts = &mut seen.lock().unwrap().accounts;
                 let good = accounts.good(&login) && accounts.unusable != Some(mechanism);
-                who = login.username().to_owned();
-                accounts.tried.push((who.clone(), mechanism, good));
+                authenticated_user = login.username().to_owned();
+                accounts
+                    .tried
+                    .push((authenticated_user.clone(), mechanism, good));
                 match good {
                     true => exchange.accepted(),
                     false => exchange.refused(),
@@ -97,7 +99,7 @@ pub async fn take<S: AsyncRead + AsyncWrite + Unpin>(
             }
             Step::Accepted => {
                 socket.write_all(b"235 2.7.0 welcome\r\n").await.ok()?;
-                return Some(who);
+                return Some(authenticated_user);
             }
             Step::Refused => {
                 let line = b"535 5.7.8 authentication failed\r\n";

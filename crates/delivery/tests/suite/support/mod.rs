@@ -28,11 +28,11 @@ use queue::FakeQueue;
 use remote::{Action, Remote};
 
 /// Long enough for any step on a busy machine.
-pub const SOON: Duration = Duration::from_secs(20);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// A next hop that says nothing is given up after this.
-pub const REPLY: Duration = Duration::from_millis(400);
+pub const SHORT_REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
-pub struct World {
+pub struct TestEnv {
     pub dir: tempfile::TempDir,
     pub queue: FakeQueue,
     pub dns: Arc<Scripted>,
@@ -54,8 +54,8 @@ fn port() -> u16 {
     free_port::free_port_on(&[std::net::Ipv4Addr::UNSPECIFIED.into()]).unwrap()
 }
 
-impl World {
-    pub async fn new() -> World {
+impl TestEnv {
+    pub async fn new() -> TestEnv {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
             .with_test_writer()
@@ -65,7 +65,7 @@ impl World {
         let queue = FakeQueue::start(tls(dir.path(), Role::Queue, "1")).await;
         let port = port();
         let dns = Arc::new(Scripted::new());
-        World {
+        TestEnv {
             dir,
             queue,
             resolver: Resolver::scripted(dns.clone()),
@@ -86,9 +86,9 @@ impl World {
 
     pub fn config(&self) -> Config {
         let settings = DeliverySettings {
-            connect_timeout: REPLY,
-            reply_timeout: REPLY,
-            final_reply_timeout: REPLY,
+            connect_timeout: SHORT_REPLY_TIMEOUT,
+            reply_timeout: SHORT_REPLY_TIMEOUT,
+            final_reply_timeout: SHORT_REPLY_TIMEOUT,
             drain: Duration::from_secs(5),
             ..DeliverySettings::default()
         };
@@ -97,34 +97,34 @@ impl World {
             settings: Some(settings),
             ..Config::new(
                 "d1",
-                ProcessName::of("relay.test"),
+                ProcessName::explicit("relay.test"),
                 self.dir.path().join("data"),
             )
         }
     }
 
     /// With timeouts that a busy machine does not reach.
-    pub fn patient_config(&self) -> Config {
+    pub fn long_timeout_config(&self) -> Config {
         let mut config = self.config();
         let settings = config.settings.as_mut().unwrap();
-        settings.connect_timeout = SOON;
-        settings.reply_timeout = SOON;
-        settings.final_reply_timeout = SOON;
+        settings.connect_timeout = TEST_TIMEOUT;
+        settings.reply_timeout = TEST_TIMEOUT;
+        settings.final_reply_timeout = TEST_TIMEOUT;
         config
     }
 
     /// Starts a delivery node and waits until it has its lease sessions.
-    pub async fn node(&self, config: Config) -> Running {
+    pub async fn node(&self, config: Config) -> RunningNode {
         let running = self.start(config);
         let mut ready = running.ready.clone();
-        tokio::time::timeout(SOON, ready.wait_for(|ready| *ready))
+        tokio::time::timeout(TEST_TIMEOUT, ready.wait_for(|ready| *ready))
             .await
             .expect("ready in time")
             .unwrap();
         running
     }
 
-    pub fn start(&self, config: Config) -> Running {
+    pub fn start(&self, config: Config) -> RunningNode {
         let client = QueueClient::new(ClientConfig {
             endpoints: vec![self.queue.address.clone()],
             tls: tls(self.dir.path(), Role::Delivery, "pool"),
@@ -132,7 +132,7 @@ impl World {
         });
         let (_, catalog) = watch::channel(Some(Arc::new(self.catalog.clone())));
         let (_, keys) = watch::channel(self.keys.clone());
-        let (tell, ready) = watch::channel(false);
+        let (ready_tx, ready) = watch::channel(false);
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(delivery::run(
             config,
@@ -141,10 +141,10 @@ impl World {
             self.resolver.clone(),
             keys,
             self.credentials.subscribe(),
-            tell,
+            ready_tx,
             shutdown.clone(),
         ));
-        Running {
+        RunningNode {
             ready,
             shutdown,
             task,
@@ -225,7 +225,8 @@ impl World {
         let records = records
             .iter()
             .map(|(preference, host)| (*preference, host.to_string()));
-        self.dns.set_mx(domain, dns::MxAnswer::of_records(records));
+        self.dns
+            .set_mx(domain, dns::MxAnswer::from_records(records));
     }
 }
 
@@ -249,17 +250,17 @@ impl Certificate {
     }
 }
 
-pub struct Running {
+pub struct RunningNode {
     pub ready: watch::Receiver<bool>,
     pub shutdown: CancellationToken,
     pub task: tokio::task::JoinHandle<Result<(), delivery::Error>>,
 }
 
-impl Running {
+impl RunningNode {
     /// Leaves in order.
-    pub async fn leave(self) {
+    pub async fn shut_down(self) {
         self.shutdown.cancel();
-        tokio::time::timeout(SOON, self.task)
+        tokio::time::timeout(TEST_TIMEOUT, self.task)
             .await
             .expect("leaves in time")
             .unwrap()
@@ -281,10 +282,10 @@ pub fn verdicts(results: &[proto::v1::RecipientResult]) -> Vec<proto::v1::Verdic
 }
 
 /// Waits until `what` is some.
-pub async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let until = tokio::time::Instant::now() + SOON;
+pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+    let until = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = check() {
             return found;
         }
         assert!(tokio::time::Instant::now() < until, "never: {what}");

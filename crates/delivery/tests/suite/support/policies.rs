@@ -9,14 +9,14 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use super::World;
+use super::TestEnv;
 use super::chains::{Ca, Chain};
 use super::remote::{Action, Remote};
 
 pub const BODY: &str = "Subject: x\r\n\r\nbody\r\n";
 
-pub struct Protected {
-    pub world: World,
+pub struct TlsPolicyEnv {
+    pub world: TestEnv,
     /// Nodes know it.
     pub ca: Ca,
 }
@@ -69,33 +69,33 @@ pub fn policy(mode: &str, mx: &str) -> String {
 }
 
 /// A good answer with this body.
-pub fn served(body: &str) -> String {
+pub fn ok_response(body: &str) -> String {
     let length = body.len();
     format!(
         "HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {length}\r\n\r\n{body}"
     )
 }
 
-impl Protected {
-    pub async fn new() -> Protected {
-        let (world, ca) = (World::new().await, Ca::new("known"));
+impl TlsPolicyEnv {
+    pub async fn new() -> TlsPolicyEnv {
+        let (world, ca) = (TestEnv::new().await, Ca::new("known"));
         world.queue.keep_records();
         std::fs::write(world.dir.path().join("known.pem"), ca.pem()).unwrap();
-        Protected { world, ca }
+        TlsPolicyEnv { world, ca }
     }
 
     pub fn config(&self) -> Config {
         Config {
             tls_ca: Some(self.world.dir.path().join("known.pem")),
             policy_port: self.world.port,
-            ..self.world.patient_config()
+            ..self.world.long_timeout_config()
         }
     }
 
     /// A mail server that takes everything. It offers STARTTLS if it has a chain.
     pub async fn host(&mut self, name: &str, chain: Option<&Chain>) -> Remote {
         let address = self.world.address(name);
-        Remote::with(address, chain.map(Chain::acceptor), |_, _| Action::Good).await
+        Remote::with(address, chain.map(Chain::acceptor), |_, _| Action::Normal).await
     }
 
     pub fn announce(&self, domain: &str, id: &str) {
@@ -108,7 +108,7 @@ impl Protected {
     pub async fn publish(&mut self, domain: &str, mode: &str, mx: &str) -> PolicyHost {
         let chain = self.ca.issue(&format!("mta-sts.{domain}"));
         self.announce(domain, "1");
-        self.policy_host(domain, &chain, &served(&policy(mode, mx)))
+        self.policy_host(domain, &chain, &ok_response(&policy(mode, mx)))
             .await
     }
 
@@ -116,7 +116,7 @@ impl Protected {
         let address = self.world.address(&format!("mta-sts.{domain}"));
         let listener = TcpListener::bind(address).await.unwrap();
         let host = PolicyHost::default();
-        host.answers(answer);
+        host.set_response(answer);
         let (serving, acceptor) = (host.clone(), chain.acceptor());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -134,7 +134,7 @@ impl Protected {
 }
 
 impl PolicyHost {
-    pub fn answers(&self, answer: &str) {
+    pub fn set_response(&self, answer: &str) {
         *self.answer.lock().unwrap() = answer.into();
     }
 

@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use fake_queue::{Out, Reaction, settle_answer};
+use fake_queue::{Reaction, ResponseStream, settle_answer};
 use mail::{Digest, Ulid};
 use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Asked;
@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 use super::eventually;
 
 #[derive(Default)]
-pub struct State {
+pub struct FakeQueueState {
     waiting: VecDeque<Handout>,
     /// By message: the token of the grant now.
     pub leased: HashMap<Ulid, (Handout, u64)>,
@@ -44,28 +44,28 @@ pub struct State {
     /// Told with each keepalive; 0: one.
     pub delivery_nodes: u32,
     /// Keepalives and new sessions get no answer.
-    pub mute: bool,
+    pub ignores_sessions: bool,
     /// Settles get no answer, and do not count.
-    pub deaf: bool,
+    pub ignores_settles: bool,
     stream: Option<mpsc::UnboundedSender<Result<LeaseEvents, Status>>>,
 }
 
 #[derive(Clone)]
 pub struct FakeQueue {
     pub address: String,
-    pub state: Arc<Mutex<State>>,
+    pub state: Arc<Mutex<FakeQueueState>>,
     /// While it is there the node tells of changes.
     topology: Arc<watch::Sender<Topology>>,
 }
 
 /// The node's side of it.
-struct Leasing(Arc<Mutex<State>>);
+struct QueueScript(Arc<Mutex<FakeQueueState>>);
 
 impl FakeQueue {
     pub async fn start(tls: Arc<NodeTls>) -> FakeQueue {
-        let state = Arc::<Mutex<State>>::default();
-        let script = Arc::new(Leasing(state.clone()));
-        let alone = |address: &str| fake_queue::alone(address, 1);
+        let state = Arc::<Mutex<FakeQueueState>>::default();
+        let script = Arc::new(QueueScript(state.clone()));
+        let alone = |address: &str| fake_queue::single_node_topology(address, 1);
         let node = fake_queue::FakeQueue::start(tls, alone, script).await;
         FakeQueue {
             address: node.address,
@@ -99,7 +99,7 @@ impl FakeQueue {
             return_path: "sender@example.com".into(),
             destination: domain.into(),
             size: body.len() as u64,
-            digest: Bytes::copy_from_slice(&Digest::of(&body).0),
+            digest: Bytes::copy_from_slice(&Digest::compute(&body).0),
             has_principal: true,
             ..Default::default()
         };
@@ -149,7 +149,7 @@ impl FakeQueue {
     }
 
     /// The item is handed out once more, as after its retry time.
-    pub fn again(&self, id: Ulid) {
+    pub fn requeue(&self, id: Ulid) {
         let mut state = self.state.lock().unwrap();
         let (handout, _) = state.leased[&id].clone();
         state.waiting.push_back(handout);
@@ -180,8 +180,8 @@ impl FakeQueue {
     }
 }
 
-impl State {
-    fn say(&self, what: What) {
+impl FakeQueueState {
+    fn send_event(&self, what: What) {
         if let Some(stream) = &self.stream {
             let _ = stream.send(Ok(LeaseEvents {
                 events: vec![LeaseEvent {
@@ -202,17 +202,17 @@ impl State {
             (handout.token, handout.session) = (self.token, self.session);
             self.leased
                 .insert(id_of(&handout.item).unwrap(), (handout.clone(), self.token));
-            self.say(What::Handout(handout));
+            self.send_event(What::Handout(handout));
         }
     }
 
-    fn hear(&mut self, frame: LeaseFrame) {
+    fn handle_frame(&mut self, frame: LeaseFrame) {
         let requests = frame.requests.into_iter();
         let asked = requests.filter_map(|request| request.what);
-        asked.for_each(|what| self.asked(what));
+        asked.for_each(|what| self.handle_request(what));
     }
 
-    fn asked(&mut self, asked: Asked) {
+    fn handle_request(&mut self, asked: Asked) {
         match asked {
             Asked::Hello(_) | Asked::Extend(_) | Asked::Limited(_) => {}
             Asked::Open(open) => {
@@ -228,11 +228,11 @@ impl State {
                     .collect();
                 let sequence = open.sequence;
                 self.opens.push(open);
-                if self.mute {
+                if self.ignores_sessions {
                     return;
                 }
                 self.session += 1;
-                self.say(What::Opened(SessionOpened {
+                self.send_event(What::Opened(SessionOpened {
                     session: self.session,
                     ttl_ms: 30_000,
                     kept,
@@ -256,8 +256,8 @@ impl State {
                 self.waiting.extend(items.collect::<Vec<_>>());
                 self.hand_out();
             }
-            Asked::Keepalive(keep) if !self.mute => {
-                self.say(What::KeptAlive(KeptAlive {
+            Asked::Keepalive(keep) if !self.ignores_sessions => {
+                self.send_event(What::KeptAlive(KeptAlive {
                     session: keep.session,
                     sequence: keep.sequence,
                     delivery_nodes: self.delivery_nodes.max(1),
@@ -272,8 +272,11 @@ fn id_of(item: &Option<ItemRef>) -> Option<Ulid> {
     ulid(&item.as_ref()?.message)
 }
 
-impl fake_queue::Script for Leasing {
-    async fn lease(&self, mut frames: Streaming<LeaseFrame>) -> Result<Out<LeaseEvents>, Status> {
+impl fake_queue::Script for QueueScript {
+    async fn lease(
+        &self,
+        mut frames: Streaming<LeaseFrame>,
+    ) -> Result<ResponseStream<LeaseEvents>, Status> {
         // As the real one: whose stream it is must be known before it is answered.
         let first = frames
             .message()
@@ -289,12 +292,12 @@ impl fake_queue::Script for Leasing {
         {
             let mut state = self.0.lock().unwrap();
             (state.stream, state.credit) = (Some(to), 0);
-            state.hear(first);
+            state.handle_frame(first);
         }
         let state = self.0.clone();
         tokio::spawn(async move {
             while let Ok(Some(frame)) = frames.message().await {
-                state.lock().unwrap().hear(frame);
+                state.lock().unwrap().handle_frame(frame);
             }
         });
         Ok(Box::pin(UnboundedReceiverStream::new(events)))
@@ -302,7 +305,7 @@ impl fake_queue::Script for Leasing {
 
     fn settle(&self, request: SettleRequest) -> Reaction<SettleAnswer> {
         let mut state = self.0.lock().unwrap();
-        if state.deaf {
+        if state.ignores_settles {
             return Reaction::Nothing;
         }
         match request.release {

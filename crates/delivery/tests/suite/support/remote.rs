@@ -9,16 +9,16 @@ use tokio_rustls::TlsAcceptor;
 
 use super::login::{self, Accounts};
 
-/// What happens at a verb: `CONNECT`, `EHLO`, `STARTTLS`, `TLS` (the handshake), `MAIL`, `RCPT`, `DATA`, `BDAT`,
+/// What happens at a verb: `CONNECT_TIMEOUT`, `EHLO`, `STARTTLS`, `TLS` (the handshake), `MAIL`, `RCPT`, `DATA`, `BDAT`,
 /// `CONTENT` (its beginning; what is said there ends the connection, the rest unread), `DOT`, `QUIT`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// What a good server does.
-    Good,
+    Normal,
     /// This line.
-    Say(String),
+    Reply(String),
     /// The connection ends.
-    Die,
+    Disconnect,
     /// Nothing is said, and nothing more is read.
     Hang,
     /// Octets without end come instead, none of them ends a line, and nothing more is read.
@@ -28,12 +28,12 @@ pub enum Action {
 }
 
 pub fn say(line: &str) -> Action {
-    Action::Say(line.into())
+    Action::Reply(line.into())
 }
 
 /// One message that was taken.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Taken {
+pub struct AcceptedMessage {
     pub from: String,
     /// The whole command.
     pub mail: String,
@@ -44,12 +44,12 @@ pub struct Taken {
     /// Under TLS.
     pub tls: bool,
     /// Who had logged in.
-    pub who: String,
+    pub username: String,
 }
 
 #[derive(Default)]
-pub struct Seen {
-    pub taken: Vec<Taken>,
+pub struct RemoteState {
+    pub taken: Vec<AcceptedMessage>,
     /// Verbs in the order they came.
     pub verbs: Vec<String>,
     pub connections: usize,
@@ -60,25 +60,25 @@ pub struct Seen {
     /// They are greeted, and hear it after MAIL.
     pub full_at_mail: bool,
     /// How many were.
-    pub turned_away: usize,
+    pub rejected_connections: usize,
     /// A second message over one connection is refused.
-    pub one_each: bool,
+    pub one_message_per_connection: bool,
     /// What came together with a command is forgotten, although PIPELINING is offered.
-    pub forgets: bool,
+    pub drops_pipelined: bool,
     /// Who may log in, and how; nobody need.
     pub accounts: Accounts,
     /// Gives a refusal for `MAIL`, `RCPT` or `DOT`, by the transaction so far.
     pub rules: Option<Box<Rules>>,
 }
 
-type Rules = dyn Fn(&str, &Taken) -> Option<&'static str> + Send;
+type Rules = dyn Fn(&str, &AcceptedMessage) -> Option<&'static str> + Send;
 
 type Script = dyn Fn(&str, usize) -> Action + Send + Sync;
 
 #[derive(Clone)]
 pub struct Remote {
     pub address: SocketAddr,
-    pub seen: Arc<Mutex<Seen>>,
+    pub seen: Arc<Mutex<RemoteState>>,
     script: Arc<Script>,
     /// STARTTLS is offered.
     tls: Option<TlsAcceptor>,
@@ -118,7 +118,7 @@ impl Remote {
                         seen.open_max = seen.open_max.max(seen.open);
                         seen.connections - 1
                     };
-                    remote.talk(socket, number).await;
+                    remote.serve_connection(socket, number).await;
                     remote.seen.lock().unwrap().open -= 1;
                 });
             }
@@ -126,7 +126,7 @@ impl Remote {
         remote
     }
 
-    pub fn taken(&self) -> Vec<Taken> {
+    pub fn taken(&self) -> Vec<AcceptedMessage> {
         self.seen.lock().unwrap().taken.clone()
     }
 
@@ -154,9 +154,9 @@ impl Remote {
             nth
         };
         let line = match (self.script)(verb, nth) {
-            Action::Good => good.to_string(),
-            Action::Say(line) => line,
-            Action::Die => return None,
+            Action::Normal => good.to_string(),
+            Action::Reply(line) => line,
+            Action::Disconnect => return None,
             Action::Hang => std::future::pending().await,
             Action::Flood => {
                 let octets = vec![b'x'; 64 * 1024];
@@ -176,8 +176,8 @@ impl Remote {
         Some(line.starts_with(['2', '3']))
     }
 
-    /// The refusal of [`Seen::rules`], or else `good`.
-    fn ruled(&self, verb: &str, taken: &Taken, good: &'static str) -> &'static str {
+    /// The refusal of [`RemoteState::rules`], or else `good`.
+    fn reply_for(&self, verb: &str, taken: &AcceptedMessage, good: &'static str) -> &'static str {
         let seen = self.seen.lock().unwrap();
         let refusal = seen.rules.as_ref().and_then(|rules| rules(verb, taken));
         refusal.unwrap_or(good)
@@ -187,11 +187,11 @@ impl Remote {
     fn is_full(&self) -> bool {
         let mut seen = self.seen.lock().unwrap();
         let full = seen.open_allowed.is_some_and(|most| seen.open > most);
-        seen.turned_away += usize::from(full);
+        seen.rejected_connections += usize::from(full);
         full
     }
 
-    async fn talk(&self, socket: TcpStream, connection: usize) -> Option<()> {
+    async fn serve_connection(&self, socket: TcpStream, connection: usize) -> Option<()> {
         let mut socket = BufReader::new(socket);
         let full = self.is_full();
         let at_mail = self.seen.lock().unwrap().full_at_mail;
@@ -206,9 +206,9 @@ impl Remote {
         let plain = self.converse(socket, connection, false, full).await?;
         // Ready, but the handshake does not come about.
         match (self.script)("TLS", self.count("STARTTLS") - 1) {
-            Action::Good => {}
+            Action::Normal => {}
             // These octets answer the client's first flight.
-            Action::Say(octets) => {
+            Action::Reply(octets) => {
                 let mut socket = plain.into_inner();
                 let _ = socket.read(&mut [0; 4096]).await.ok()?;
                 socket.write_all(octets.as_bytes()).await.ok()?;
@@ -236,16 +236,16 @@ impl Remote {
             true => "250-remote.test\r\n250-PIPELINING\r\n250-STARTTLS\r\n250 8BITMIME".into(),
             false => format!("250-remote.test\r\n{auth}250-PIPELINING\r\n250 8BITMIME"),
         };
-        let mut who = String::new();
+        let mut username = String::new();
         let mut lmtp = false;
-        let empty = || Taken {
+        let empty = || AcceptedMessage {
             from: String::new(),
             mail: String::new(),
             to: Vec::new(),
             body: Vec::new(),
             connection,
             tls,
-            who: String::new(),
+            username: String::new(),
         };
         let mut taken = empty();
         let mut brought = false;
@@ -254,7 +254,7 @@ impl Remote {
             if socket.read_line(&mut line).await.ok()? == 0 {
                 return None;
             }
-            if self.seen.lock().unwrap().forgets {
+            if self.seen.lock().unwrap().drops_pipelined {
                 let more = socket.buffer().len();
                 socket.consume(more);
             }
@@ -269,7 +269,7 @@ impl Remote {
                 }
                 "AUTH" => {
                     self.seen.lock().unwrap().verbs.push("AUTH".into());
-                    who = login::take(&self.seen, line, &mut socket).await?;
+                    username = login::handle_auth(&self.seen, line, &mut socket).await?;
                 }
                 "STARTTLS" => {
                     if self.act("STARTTLS", "220 go ahead", &mut socket).await? {
@@ -281,7 +281,7 @@ impl Remote {
                     let line = b"450 4.7.1 too many concurrent connections\r\n";
                     socket.get_mut().write_all(line).await.ok()?;
                 }
-                "MAIL" if brought && self.seen.lock().unwrap().one_each => {
+                "MAIL" if brought && self.seen.lock().unwrap().one_message_per_connection => {
                     taken = empty();
                     let line = b"503 5.5.1 nested MAIL command\r\n";
                     socket.get_mut().write_all(line).await.ok()?;
@@ -289,10 +289,10 @@ impl Remote {
                 "MAIL" => {
                     taken = empty();
                     taken.from = path(line);
-                    let reply = self.ruled("MAIL", &taken, "250 2.1.0 ok");
+                    let reply = self.reply_for("MAIL", &taken, "250 2.1.0 ok");
                     if self.act("MAIL", reply, &mut socket).await? {
                         taken.mail = line.to_owned();
-                        taken.who = who.clone();
+                        taken.username = username.clone();
                     }
                 }
                 "RCPT" if taken.mail.is_empty() => {
@@ -303,7 +303,7 @@ impl Remote {
                         .ok()?;
                 }
                 "RCPT" => {
-                    let reply = self.ruled("RCPT", &taken, "250 2.1.5 ok");
+                    let reply = self.reply_for("RCPT", &taken, "250 2.1.5 ok");
                     if self.act("RCPT", reply, &mut socket).await? {
                         taken.to.push(path(line));
                     }
@@ -317,14 +317,14 @@ impl Remote {
                 }
                 "DATA" => {
                     if self.act("DATA", "354 go on", &mut socket).await? {
-                        if (self.script)("CONTENT", self.count("DATA") - 1) != Action::Good {
+                        if (self.script)("CONTENT", self.count("DATA") - 1) != Action::Normal {
                             let mut some = [0; 4096];
                             socket.read_exact(&mut some).await.ok()?;
                             self.act("CONTENT", "", &mut socket).await?;
                             return None;
                         }
                         taken.body = content(&mut socket).await?;
-                        let reply = self.ruled("DOT", &taken, "250 2.0.0 taken");
+                        let reply = self.reply_for("DOT", &taken, "250 2.0.0 taken");
                         if lmtp {
                             let mut to = Vec::new();
                             for one in std::mem::take(&mut taken.to) {

@@ -9,18 +9,18 @@ use tokio_rustls::TlsAcceptor;
 use super::Certificate;
 
 /// Status and body of the next answers.
-pub struct Says {
+pub struct EndpointState {
     pub status: &'static str,
     pub body: String,
     /// Bodies of the requests so far.
-    pub asked: Vec<String>,
+    pub requests: Vec<String>,
     pub connections: usize,
 }
 
 #[derive(Clone)]
 pub struct Endpoint {
     pub url: String,
-    pub says: Arc<Mutex<Says>>,
+    pub state: Arc<Mutex<EndpointState>>,
 }
 
 impl Endpoint {
@@ -30,40 +30,44 @@ impl Endpoint {
         let port = listener.local_addr().unwrap().port();
         let endpoint = Endpoint {
             url: format!("https://localhost:{port}/tenant/oauth2/v2.0/token"),
-            says: Arc::new(Mutex::new(Says {
+            state: Arc::new(Mutex::new(EndpointState {
                 status: "200 OK",
                 body: String::new(),
-                asked: Vec::new(),
+                requests: Vec::new(),
                 connections: 0,
             })),
         };
-        let (says, acceptor) = (endpoint.says.clone(), certificate.acceptor());
+        let (state, acceptor) = (endpoint.state.clone(), certificate.acceptor());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                says.lock().unwrap().connections += 1;
-                tokio::spawn(answer(says.clone(), acceptor.clone(), socket));
+                state.lock().unwrap().connections += 1;
+                tokio::spawn(answer(state.clone(), acceptor.clone(), socket));
             }
         });
         endpoint
     }
 
     /// Gives this token from now on.
-    pub fn gives(&self, token: &str) {
+    pub fn set_token(&self, token: &str) {
         let body = format!(r#"{{"token_type":"Bearer","access_token":"{token}"}}"#);
-        self.answers("200 OK", &body);
+        self.set_response("200 OK", &body);
     }
 
-    pub fn answers(&self, status: &'static str, body: &str) {
-        let mut says = self.says.lock().unwrap();
-        (says.status, says.body) = (status, body.into());
+    pub fn set_response(&self, status: &'static str, body: &str) {
+        let mut state = self.state.lock().unwrap();
+        (state.status, state.body) = (status, body.into());
     }
 
-    pub fn asked(&self) -> Vec<String> {
-        self.says.lock().unwrap().asked.clone()
+    pub fn requests(&self) -> Vec<String> {
+        self.state.lock().unwrap().requests.clone()
     }
 }
 
-async fn answer(says: Arc<Mutex<Says>>, acceptor: TlsAcceptor, socket: TcpStream) -> Option<()> {
+async fn answer(
+    state: Arc<Mutex<EndpointState>>,
+    acceptor: TlsAcceptor,
+    socket: TcpStream,
+) -> Option<()> {
     let mut stream = BufReader::new(acceptor.accept(socket).await.ok()?);
     let mut length = 0;
     loop {
@@ -80,9 +84,9 @@ async fn answer(says: Arc<Mutex<Says>>, acceptor: TlsAcceptor, socket: TcpStream
     let mut form = vec![0; length];
     stream.read_exact(&mut form).await.ok()?;
     let answer = {
-        let mut says = says.lock().unwrap();
-        says.asked.push(String::from_utf8(form).unwrap());
-        let (status, body) = (says.status, &says.body);
+        let mut state = state.lock().unwrap();
+        state.requests.push(String::from_utf8(form).unwrap());
+        let (status, body) = (state.status, &state.body);
         let length = body.len();
         format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{body}")
     };

@@ -25,24 +25,28 @@ pub const VERSIONS: [u32; 2] = [proto::client::STATE_MACHINE, 3];
 pub const FROM: &str = "ceo@bank.example";
 pub const CONTENT: &str = "From: ceo@bank.example\r\nSubject: pay\r\n\r\nToday.\r\n";
 
-pub struct Border {
+pub struct InboundFixture {
     pub world: World,
     pub dns: Arc<Scripted>,
 }
 
 /// A message as the queue has it.
-pub struct Stored {
+pub struct StoredMessage {
     pub facts: MessageFacts,
     pub text: String,
 }
 
-impl Border {
+impl InboundFixture {
     /// `pool`: fields of the EdgePool's spec.
-    pub async fn new(pool: &str) -> Border {
-        Border::with(VERSIONS[0], pool, |_| {}).await
+    pub async fn new(pool: &str) -> InboundFixture {
+        InboundFixture::with(VERSIONS[0], pool, |_| {}).await
     }
 
-    pub async fn with(version: u32, pool: &str, adjust: impl FnOnce(&mut Config)) -> Border {
+    pub async fn with(
+        version: u32,
+        pool: &str,
+        adjust: impl FnOnce(&mut Config),
+    ) -> InboundFixture {
         let key = format!(
             "v=DKIM1; k=ed25519; p={}",
             base64(key().public_key().as_ref())
@@ -63,13 +67,18 @@ impl Border {
         let give_up = Duration::from_secs(120);
         let world = World::start(Handle::current(), version, adjust, give_up).await;
         world.catalog.send_replace(catalog(&declared(pool)));
-        Border { world, dns }
+        InboundFixture { world, dns }
     }
 
     /// A client with this address that has said EHLO.
     pub async fn client(&self, address: &str) -> Client {
         let mut client = self.connect(address).await;
-        assert!(client.ask("EHLO mx.bank.example").await.starts_with("250"));
+        assert!(
+            client
+                .command("EHLO mx.bank.example")
+                .await
+                .starts_with("250")
+        );
         client
     }
 
@@ -80,7 +89,7 @@ impl Border {
             false => format!("PROXY TCP4 {address} 192.0.2.25 40000 25"),
         };
         let mut client = Client::connect(self.world.address).await;
-        assert!(client.ask(&header).await.starts_with("220 "));
+        assert!(client.command(&header).await.starts_with("220 "));
         client
     }
 
@@ -95,12 +104,12 @@ impl Border {
     }
 
     /// A message that must be taken.
-    pub async fn taken(&self, address: &str, to: &[&str], content: &str) -> Stored {
+    pub async fn send_accepted(&self, address: &str, to: &[&str], content: &str) -> StoredMessage {
         self.stored(&self.send(address, to, content).await)
     }
 
     /// The message that this reply names.
-    pub fn stored(&self, reply: &str) -> Stored {
+    pub fn stored(&self, reply: &str) -> StoredMessage {
         let id = reply.strip_prefix("250 2.0.0 queued as ");
         let id = id.unwrap_or_else(|| panic!("{reply}"));
         let mut all = self.world.store.messages().into_iter();
@@ -108,15 +117,15 @@ impl Border {
         let (facts, body) = found.expect("what got 250 is in the queue");
         let text = String::from_utf8(body.to_vec()).unwrap();
         assert!(text.contains(&format!(" id {id}")), "the trace names it");
-        Stored { facts, text }
+        StoredMessage { facts, text }
     }
 
-    pub fn queued(&self) -> usize {
+    pub fn queued_count(&self) -> usize {
         self.world.store.messages().len()
     }
 }
 
-impl Stored {
+impl StoredMessage {
     /// The first field, which must be our results, on one line.
     pub fn results(&self) -> String {
         let (field, _) = self
@@ -128,7 +137,7 @@ impl Stored {
     }
 
     #[track_caller]
-    pub fn says(&self, words: &[&str]) {
+    pub fn assert_results_contain(&self, words: &[&str]) {
         let results = self.results();
         for word in words {
             assert!(results.contains(word), "no {word} in {results}");
@@ -141,7 +150,7 @@ impl Stored {
     }
 
     #[track_caller]
-    pub fn knows_its_header_size(&self) {
+    pub fn assert_header_size(&self) {
         let size = self.text.find("\r\n\r\n").unwrap() + 4;
         assert_eq!(self.facts.header_size as usize, size);
     }
@@ -165,9 +174,9 @@ pub fn declared(pool: &str) -> String {
 }
 
 /// A message with a text of about so many octets.
-pub fn large(octets: usize) -> String {
+pub fn large(bytes: usize) -> String {
     let line = "0123456789012345678901234567890123456789012345678901234567890123456789\r\n";
-    CONTENT.to_owned() + &line.repeat(octets / line.len())
+    CONTENT.to_owned() + &line.repeat(bytes / line.len())
 }
 
 /// With a signature of bank.example over all its fields, which have one line each and different names (RFC 6376 section 3.4.1, RFC 8463).
@@ -188,6 +197,6 @@ fn key() -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap()
 }
 
-fn base64(octets: &[u8]) -> String {
-    sasl::line::encode(octets).expose().to_owned()
+fn base64(bytes: &[u8]) -> String {
+    sasl::line::encode(bytes).expose().to_owned()
 }

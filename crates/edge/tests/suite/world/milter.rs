@@ -11,7 +11,7 @@ use tokio::sync::watch;
 /// How it is doing. A change also holds for conversations that have begun.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
-    Well,
+    Healthy,
     /// Connections are closed.
     Dead,
     /// Connections stay open, and nothing is answered.
@@ -22,7 +22,7 @@ pub struct Milter {
     pub address: SocketAddr,
     pub health: watch::Sender<Health>,
     /// Of each message that it saw to its end: all that it was told but the body, one command a line.
-    pub seen: Arc<Mutex<Vec<String>>>,
+    pub transcripts: Arc<Mutex<Vec<String>>>,
 }
 
 impl Milter {
@@ -30,13 +30,13 @@ impl Milter {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let milter = Milter {
             address: listener.local_addr().unwrap(),
-            health: watch::Sender::new(Health::Well),
-            seen: Arc::default(),
+            health: watch::Sender::new(Health::Healthy),
+            transcripts: Arc::default(),
         };
-        let (health, seen) = (milter.health.subscribe(), milter.seen.clone());
+        let (health, transcripts) = (milter.health.subscribe(), milter.transcripts.clone());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                tokio::spawn(serve(socket, health.clone(), seen.clone()));
+                tokio::spawn(serve(socket, health.clone(), transcripts.clone()));
             }
         });
         milter
@@ -50,28 +50,28 @@ impl Milter {
         )
     }
 
-    pub fn seen(&self) -> Vec<String> {
-        self.seen.lock().unwrap().clone()
+    pub fn transcripts(&self) -> Vec<String> {
+        self.transcripts.lock().unwrap().clone()
     }
 }
 
 async fn serve(
     mut socket: TcpStream,
     mut health: watch::Receiver<Health>,
-    seen: Arc<Mutex<Vec<String>>>,
+    transcripts: Arc<Mutex<Vec<String>>>,
 ) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let (mut told, mut octets) = (String::new(), 0);
+    let (mut transcript, mut body_bytes) = (String::new(), 0);
     loop {
         let mut packet = vec![0; socket.read_u32().await? as usize];
         socket.read_exact(&mut packet).await?;
         let awake = health.wait_for(|health| *health != Health::Frozen).await;
-        if awake.map(|health| *health).ok() != Some(Health::Well) {
+        if awake.map(|health| *health).ok() != Some(Health::Healthy) {
             return Ok(());
         }
         match packet[0] {
-            b'B' => octets += packet.len() - 1,
-            _ => told += &(String::from_utf8_lossy(&packet).replace('\0', "|") + "\n"),
+            b'B' => body_bytes += packet.len() - 1,
+            _ => transcript += &(String::from_utf8_lossy(&packet).replace('\0', "|") + "\n"),
         }
         let replies: Vec<Vec<u8>> = match packet[0] {
             // It may add and change fields, replace the body and quarantine, and wants every step.
@@ -79,8 +79,8 @@ async fn serve(
             b'D' | b'A' => Vec::new(),
             b'Q' => return Ok(()),
             b'E' => {
-                seen.lock().unwrap().push(told.clone());
-                decide(&told, octets)
+                transcripts.lock().unwrap().push(transcript.clone());
+                decide(&transcript, body_bytes)
             }
             _ => vec![b"c".into()],
         };
@@ -91,8 +91,10 @@ async fn serve(
     }
 }
 
-fn decide(told: &str, octets: usize) -> Vec<Vec<u8>> {
-    let subject = told.lines().find_map(|line| line.strip_prefix("LSubject|"));
+fn decide(transcript: &str, body_bytes: usize) -> Vec<Vec<u8>> {
+    let subject = transcript
+        .lines()
+        .find_map(|line| line.strip_prefix("LSubject|"));
     let first = match subject.unwrap_or_default().trim_end_matches('|') {
         "reject" => return vec![b"y554 5.7.1 a virus\0".into()],
         "defer" => return vec![b"t".into()],
@@ -100,7 +102,7 @@ fn decide(told: &str, octets: usize) -> Vec<Vec<u8>> {
         "quarantine" => "qlooks odd\0".into(),
         "replace" => "bGrüße\r\n".into(),
         "unsay" => "m\0\0\0\x01Authentication-Results\0\0".into(),
-        _ => format!("i\0\0\0\0X-Scanned\0{octets} octets\0"),
+        _ => format!("i\0\0\0\0X-Scanned\0{body_bytes} octets\0"),
     };
     vec![first.into_bytes(), b"a".into()]
 }

@@ -39,14 +39,14 @@ spec: {domain: inbound.example, inbound: {}}
 
 /// What the queue has.
 #[derive(Default)]
-pub struct Kept {
+pub struct StoreContents {
     pub messages: Vec<(MessageFacts, Bytes)>,
     pub chunks: HashMap<Ulid, Vec<Bytes>>,
 }
 
 #[derive(Clone, Default)]
 pub struct Store {
-    kept: Arc<Mutex<Kept>>,
+    contents: Arc<Mutex<StoreContents>>,
     /// Lets the messages of `slow@` go on.
     pub gate: Arc<Notify>,
     /// A message of `slow@` has come.
@@ -57,11 +57,11 @@ pub struct Store {
 
 impl Store {
     pub fn messages(&self) -> Vec<(MessageFacts, Bytes)> {
-        self.kept.lock().unwrap().messages.clone()
+        self.contents.lock().unwrap().messages.clone()
     }
 
     pub fn chunk_counts(&self) -> Vec<usize> {
-        self.kept
+        self.contents
             .lock()
             .unwrap()
             .chunks
@@ -71,12 +71,12 @@ impl Store {
     }
 
     /// `None`: there is never an answer.
-    async fn take(&self, what: What) -> Option<AppendOutcome> {
-        let append = match what {
+    async fn take(&self, request: What) -> Option<AppendOutcome> {
+        let append = match request {
             What::Append(append) => append,
             What::Abandon(abandon) => {
                 let id = ulid(&abandon.message).unwrap();
-                self.kept.lock().unwrap().chunks.remove(&id);
+                self.contents.lock().unwrap().chunks.remove(&id);
                 return Some(AppendOutcome::UploadGone);
             }
             What::Chunk(chunk) => {
@@ -84,8 +84,8 @@ impl Store {
                     return Some(AppendOutcome::UploadGone);
                 }
                 let id = ulid(&chunk.message).unwrap();
-                let mut kept = self.kept.lock().unwrap();
-                let chunks = kept.chunks.entry(id).or_default();
+                let mut contents = self.contents.lock().unwrap();
+                let chunks = contents.chunks.entry(id).or_default();
                 assert_eq!(chunks.len(), chunk.seq as usize, "chunks come in order");
                 assert!(chunk.data.len() <= edge::CHUNK_BYTES_MAX);
                 // As the real one: the row of a message names no more.
@@ -109,24 +109,24 @@ impl Store {
             }
             _ => {}
         }
-        let mut kept = self.kept.lock().unwrap();
+        let mut contents = self.contents.lock().unwrap();
         let head = facts.head.as_ref().map_or(0, |head| head.size as usize);
         assert!(append.body.len() <= edge::CHUNK_BYTES_MAX);
         let body = match facts.chunks {
             0 => append.body,
             chunks => {
-                let held = &kept.chunks[&ulid(&facts.message).unwrap()];
+                let held = &contents.chunks[&ulid(&facts.message).unwrap()];
                 assert_eq!(held.len(), chunks as usize);
                 assert_eq!(append.body.len(), head);
                 Bytes::from([&append.body[..], &held.concat()].concat())
             }
         };
         assert_eq!(facts.size, body.len() as u64);
-        assert_eq!(facts.digest[..], Digest::of(&body[head..]).0);
+        assert_eq!(facts.digest[..], Digest::compute(&body[head..]).0);
         if let Some(facts) = &facts.head {
-            assert_eq!(facts.digest[..], Digest::of(&body[..head]).0);
+            assert_eq!(facts.digest[..], Digest::compute(&body[..head]).0);
         }
-        kept.messages.push((facts, body));
+        contents.messages.push((facts, body));
         Some(AppendOutcome::Created)
     }
 }
@@ -182,15 +182,15 @@ impl World {
             name: "e1".into(),
         };
         let listen = vec!["127.0.0.1:0".parse().unwrap()];
-        let mut config = Config::new("e1", resource::ProcessName::of("mx.test"), listen);
+        let mut config = Config::new("e1", resource::ProcessName::explicit("mx.test"), listen);
         config.resolver = dns::Resolver::scripted(dns::Scripted::new());
         adjust(&mut config);
-        let (tell, told) = watch::channel(catalog(DECLARED));
+        let (catalog_tx, catalog_rx) = watch::channel(catalog(DECLARED));
         let stop = CancellationToken::new();
         let started = stop.clone();
         let edge = runtime.spawn(async move {
-            let queue = QueueClient::giving_up_after(client, give_up);
-            edge::start(config, queue, told, started).unwrap()
+            let queue = QueueClient::with_append_deadline(client, give_up);
+            edge::start(config, queue, catalog_rx, started).unwrap()
         });
         let edge = edge.await.unwrap();
         let mut readiness = edge.readiness();
@@ -200,7 +200,7 @@ impl World {
             address: edge.addresses()[0],
             edge: Some(edge),
             stop,
-            catalog: tell,
+            catalog: catalog_tx,
             _pki: dir,
         }
     }
@@ -209,7 +209,7 @@ impl World {
     pub async fn client(&self) -> Client {
         let mut client = Client::connect(self.address).await;
         assert!(client.reply().await.starts_with("220 "));
-        assert!(client.ask("EHLO [127.0.0.1]").await.starts_with("250"));
+        assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
         client
     }
 }
@@ -242,7 +242,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.0.get_mut().write_all(bytes).await.unwrap();
     }
 
-    pub async fn ask(&mut self, line: &str) -> String {
+    pub async fn command(&mut self, line: &str) -> String {
         self.send(format!("{line}\r\n").as_bytes()).await;
         self.reply().await
     }
@@ -250,18 +250,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// Up to the 354.
     pub async fn begin(&mut self, from: &str, to: &[&str]) {
         assert!(
-            self.ask(&format!("MAIL FROM:<{from}>"))
+            self.command(&format!("MAIL FROM:<{from}>"))
                 .await
                 .starts_with("250 ")
         );
         for to in to {
             assert!(
-                self.ask(&format!("RCPT TO:<{to}>"))
+                self.command(&format!("RCPT TO:<{to}>"))
                     .await
                     .starts_with("250 ")
             );
         }
-        assert!(self.ask("DATA").await.starts_with("354 "));
+        assert!(self.command("DATA").await.starts_with("354 "));
     }
 
     /// A whole transaction with content that needs no dot-stuffing; gives the reply to the final dot.
@@ -273,7 +273,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// What comes until the server closes.
-    pub async fn rest(mut self) -> String {
+    pub async fn read_to_end(mut self) -> String {
         let mut rest = String::new();
         let read = tokio::time::timeout(Duration::from_secs(30), self.0.read_to_string(&mut rest));
         let _ = read.await.expect("the server closes");
@@ -284,14 +284,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 async fn serve(store: Store, tls: Arc<NodeTls>, state_machine: u32) -> String {
     let alone = |address: &str| Topology {
         state_machine,
-        ..fake_queue::alone(address, 4)
+        ..fake_queue::single_node_topology(address, 4)
     };
     FakeQueue::start(tls, alone, Arc::new(store)).await.address
 }
 
 impl fake_queue::Script for Store {
-    async fn append(&self, what: What) -> Reaction<AppendAnswer> {
-        match self.take(what).await {
+    async fn append(&self, request: What) -> Reaction<AppendAnswer> {
+        match self.take(request).await {
             Some(outcome) => Reaction::Answer(append_answer(outcome)),
             None => Reaction::Nothing,
         }

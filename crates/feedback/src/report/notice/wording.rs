@@ -203,7 +203,7 @@ const QUOTED_FIELDS: &[&str] = &[
 
 /// Phrases that show that a reply was about the sender or an address behind an alias, or that the
 /// mailbox exists.
-const DOUBTS: &[&str] = &[
+const DOUBT_PHRASES: &[&str] = &[
     "after mail from",
     "after pipelined mail from",
     "mail from command",
@@ -254,7 +254,7 @@ pub(super) fn is_reply(subject: &str) -> bool {
 }
 
 pub(super) fn raises_doubt(text: &str) -> bool {
-    contains_any(text, DOUBTS)
+    contains_any(text, DOUBT_PHRASES)
 }
 
 pub(super) fn is_after_content(text: &str) -> bool {
@@ -267,7 +267,7 @@ pub(super) fn is_heading(line: &str) -> bool {
 }
 
 /// A heading above recipients whose mail is delivered or only delayed.
-pub(super) fn heads_other_list(line: &str) -> bool {
+pub(super) fn is_non_failure_heading(line: &str) -> bool {
     contains_any(&line.to_lowercase(), &["non-fatal", "successful"])
 }
 

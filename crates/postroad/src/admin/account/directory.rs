@@ -11,13 +11,13 @@ use prost::Message;
 use resource::document::AccountBody;
 use resource::{Compiled, DocumentKey, DocumentKind, declares_account, declares_nothing};
 
-use super::text::Change;
+use super::text::YamlEdit;
 use crate::failure::Failure;
 use crate::resource_dir;
 use crate::secret_files::Secrets;
 
 /// Between the documents of a file.
-const BETWEEN: &str = "---";
+const DOCUMENT_SEPARATOR: &str = "---";
 /// Who may read the directory may read what is written into it.
 const FILE_MODE: u32 = 0o666;
 /// How long a command waits for others that change the same directory; each needs under a second.
@@ -120,7 +120,7 @@ impl Directory {
         options.write(true).create_new(true).mode(0o600);
         let written = options.open(&file).and_then(|mut open| {
             open.write_all(text.as_bytes())?;
-            shared(&open, &fs::metadata(&self.path)?)?;
+            copy_ownership_and_mode(&open, &fs::metadata(&self.path)?)?;
             open.sync_all()
         });
         match written {
@@ -142,7 +142,7 @@ impl Directory {
     pub fn change(
         &self,
         key: &DocumentKey,
-        change: &Change<'_>,
+        change: &YamlEdit<'_>,
         wanted: Option<&AccountBody>,
     ) -> Result<PathBuf, Failure> {
         let mut expected = self.compiled.documents.clone();
@@ -185,10 +185,10 @@ fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<(Compiled, Vec<S
 
 /// The text with the change made in the document that declares the account. `None`: it has no such
 /// document, or the change does not fit it.
-fn change_account(text: &str, key: &DocumentKey, change: &Change<'_>) -> Option<String> {
+fn change_account(text: &str, key: &DocumentKey, change: &YamlEdit<'_>) -> Option<String> {
     let mut documents = vec![String::new()];
     for line in text.split_inclusive('\n') {
-        if line.starts_with(BETWEEN) {
+        if line.starts_with(DOCUMENT_SEPARATOR) {
             documents.push(String::new());
         }
         if let Some(last) = documents.last_mut() {
@@ -218,13 +218,13 @@ fn write(file: &Path, text: &str) -> io::Result<()> {
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut open = options.open(&new)?;
     open.write_all(text.as_bytes())?;
-    shared(&open, &fs::metadata(&file)?)?;
+    copy_ownership_and_mode(&open, &fs::metadata(&file)?)?;
     open.sync_all()?;
     fs::rename(new, file)
 }
 
 /// For the same people as something that is there: this command is often typed by root, and a node runs as somebody else.
-fn shared(file: &File, like: &fs::Metadata) -> io::Result<()> {
+fn copy_ownership_and_mode(file: &File, like: &fs::Metadata) -> io::Result<()> {
     file.set_permissions(fs::Permissions::from_mode(like.mode() & FILE_MODE))?;
     // Only root may give a file away. Anybody else is mostly the owner.
     let _ = fchown(file, Some(like.uid()), Some(like.gid()));
@@ -251,7 +251,7 @@ mod tests {
         )
     }
 
-    fn remove(dir: &Path, name: &str, change: &Change<'_>) {
+    fn remove(dir: &Path, name: &str, change: &YamlEdit<'_>) {
         let key = DocumentKey::new(DocumentKind::SubmissionAccount, "default", name);
         let directory = Directory::lock(dir).unwrap();
         directory.change(&key, change, None).unwrap();

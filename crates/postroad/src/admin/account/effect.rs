@@ -8,20 +8,20 @@ use crate::failure::Failure;
 use crate::resource_dir::socket::{self, NotInEffect};
 
 /// What became of a change that is saved.
-pub struct Effect<'a> {
+pub struct RolloutStatus<'a> {
     dir: &'a Path,
     /// The number of nodes that use it; `None` if they were not asked.
     nodes: Option<Result<usize, NotInEffect>>,
 }
 
-impl Effect<'_> {
+impl RolloutStatus<'_> {
     /// Waits for the nodes on this machine that read `dir`.
-    pub async fn wait(dir: &Path, seconds: u64) -> Effect<'_> {
+    pub async fn wait(dir: &Path, seconds: u64) -> RolloutStatus<'_> {
         let nodes = match seconds {
             0 => None,
             _ => Some(socket::wait_for_nodes(dir, Duration::from_secs(seconds)).await),
         };
-        Effect { dir, nodes }
+        RolloutStatus { dir, nodes }
     }
 
     /// At least one node uses the change, and none lacks it.

@@ -15,7 +15,7 @@ mod text;
 use std::path::Path;
 
 use resource::document::AccountBody;
-use resource::encode::{self, AccountSecret, Named};
+use resource::encode::{self, AccountSecret, ResourceId};
 use resource::{DocumentKey, DocumentKind, SubmissionAccountSpec};
 use sasl::{Secret, Verifier};
 use serde_json::{Value, json};
@@ -28,8 +28,8 @@ use crate::settings::{
     AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output,
 };
 use directory::Directory;
-use effect::Effect;
-use shown::Shown;
+use effect::RolloutStatus;
+use shown::ClientSettings;
 use text::NewAccount;
 
 /// Namespace whose accounts have only their name in the file's.
@@ -57,17 +57,17 @@ fn key(namespace: &str, name: &str) -> DocumentKey {
 }
 
 /// The new password, and whether a person must be told.
-fn new_password(is_typed: bool) -> Result<(Secret, bool), Failure> {
-    match is_typed {
+fn new_password(from_stdin: bool) -> Result<(Secret, bool), Failure> {
+    match from_stdin {
         true => Ok((password::from_stdin()?, false)),
-        false => Ok((password::by_chance(), true)),
+        false => Ok((password::generate(), true)),
     }
 }
 
 async fn add(settings: &AccountAdd) -> Result<(), Failure> {
     let (namespace, name) = (&settings.namespace, &settings.name);
     let (password, is_new) = new_password(settings.password_stdin)?;
-    let verifier = Verifier::of_password(password.expose(), rand::random()).to_string();
+    let verifier = Verifier::from_password(password.expose(), rand::random()).to_string();
     let account = NewAccount {
         namespace,
         name,
@@ -76,14 +76,14 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
         verifier: &verifier,
     };
     let username = settings.username.clone();
-    let shown = Shown {
+    let shown = ClientSettings {
         server: &settings.server,
         username: &username.unwrap_or_else(|| format!("{name}@{namespace}")),
         password: is_new.then_some(&password),
         senders: &settings.sender,
     };
     let Some(dir) = &settings.files else {
-        see_that_it_is_good(settings, &verifier)?;
+        validate_account(settings, &verifier)?;
         match settings.output {
             Output::Json => {
                 let mut all = shown.json();
@@ -110,8 +110,8 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
     };
     let file = directory.add(&file, &account.yaml())?;
     drop(directory);
-    let effect = Effect::wait(dir, settings.wait.seconds).await;
-    tell(settings.output, &effect, &file, name, &shown);
+    let effect = RolloutStatus::wait(dir, settings.wait.seconds).await;
+    print_result(settings.output, &effect, &file, name, &shown);
     eprintln!("\n{}", certificate_note(&settings.data));
     effect.into_result()
 }
@@ -138,9 +138,9 @@ pub(super) struct FirstAccount {
 }
 
 /// An account that may send as any address of `domain`. Nothing is written.
-pub(super) fn first(name: &str, domain: &str) -> FirstAccount {
-    let password = password::by_chance();
-    let verifier = Verifier::of_password(password.expose(), rand::random()).to_string();
+pub(super) fn first_account(name: &str, domain: &str) -> FirstAccount {
+    let password = password::generate();
+    let verifier = Verifier::from_password(password.expose(), rand::random()).to_string();
     let senders = [domain.to_owned()];
     let username = format!("{name}@{DEFAULT_NAMESPACE}");
     let account = NewAccount {
@@ -150,7 +150,7 @@ pub(super) fn first(name: &str, domain: &str) -> FirstAccount {
         senders: &senders,
         verifier: &verifier,
     };
-    let shown = Shown {
+    let shown = ClientSettings {
         server: UP_SERVER,
         username: &username,
         password: Some(&password),
@@ -165,14 +165,14 @@ pub(super) fn first(name: &str, domain: &str) -> FirstAccount {
 }
 
 /// What nodes would refuse is refused here: nobody sees it before the resource is used.
-fn see_that_it_is_good(settings: &AccountAdd, verifier: &str) -> Result<(), Failure> {
+fn validate_account(settings: &AccountAdd, verifier: &str) -> Result<(), Failure> {
     let spec = SubmissionAccountSpec {
         username: settings.username.clone(),
         verifiers: vec![verifier.into()],
         senders: settings.sender.clone(),
         ..SubmissionAccountSpec::default()
     };
-    let named = Named {
+    let named = ResourceId {
         namespace: &settings.namespace,
         name: &settings.name,
         generation: 0,
@@ -187,7 +187,13 @@ fn see_that_it_is_good(settings: &AccountAdd, verifier: &str) -> Result<(), Fail
 
 /// Where it was written, when it counts, and what the application needs. The password is printed
 /// even if the change is not in effect, because nothing else has it.
-fn tell(output: Output, effect: &Effect<'_>, file: &Path, name: &str, shown: &Shown<'_>) {
+fn print_result(
+    output: Output,
+    effect: &RolloutStatus<'_>,
+    file: &Path,
+    name: &str,
+    shown: &ClientSettings<'_>,
+) {
     let file = file.display();
     match output {
         Output::Json => {
@@ -216,7 +222,7 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
         return Err(Failure::Failed(format!(
             "the password of account {name} lies in {}: write the new one into the file password there, and the previous one into \
              previousPassword for as long as applications use it",
-            keys::shown_path(&dir)
+            keys::redacted_path(&dir)
         )));
     }
     let before = directory.account(&key)?;
@@ -237,20 +243,20 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     // Clients that prove a password can have either only where both are hashed alike.
     let salt = newest.and_then(|one| one.salt());
     let salt = salt.unwrap_or_else(rand::random);
-    let verifier = Verifier::of_password(password.expose(), salt).to_string();
+    let verifier = Verifier::from_password(password.expose(), salt).to_string();
     let mut wanted = before.clone();
     wanted.verifiers.insert(0, verifier.clone());
     let change = |text: &str| text::with_verifier(text, &before.verifiers, &verifier);
     let file = directory.change(&key, &change, Some(&wanted))?;
     drop(directory);
-    let effect = Effect::wait(dir, account.wait.seconds).await;
-    let shown = Shown {
+    let effect = RolloutStatus::wait(dir, account.wait.seconds).await;
+    let shown = ClientSettings {
         server: &settings.server,
         username: &before.username,
         password: is_new.then_some(&password),
         senders: &before.senders,
     };
-    tell(settings.output, &effect, &file, name, &shown);
+    print_result(settings.output, &effect, &file, name, &shown);
     if settings.output == Output::Table {
         println!(
             "The previous password still works. When all applications have the new one: {withdraw}"
@@ -274,7 +280,7 @@ async fn drop_previous(
     }
     drop(directory);
     let account = &settings.account;
-    let effect = Effect::wait(&account.files, account.wait.seconds).await;
+    let effect = RolloutStatus::wait(&account.files, account.wait.seconds).await;
     let name = &account.name;
     match (settings.output, dropped) {
         (Output::Json, _) => {
@@ -329,7 +335,7 @@ async fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failur
     let directory = Directory::lock(&account.files)?;
     let key = key(&account.namespace, &account.name);
     let before = directory.account(&key)?;
-    let (state, says) = match suspended {
+    let (state, description) = match suspended {
         true => (
             "Suspended",
             "is suspended: its logins are refused, and what it sent is delivered",
@@ -346,9 +352,9 @@ async fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failur
     }
     drop(directory);
     // Also if the file said so already: a node may have rejected that change.
-    let effect = Effect::wait(&account.files, account.wait.seconds).await;
+    let effect = RolloutStatus::wait(&account.files, account.wait.seconds).await;
     effect.print(
-        &format!("account {} {says}", account.name),
+        &format!("account {} {description}", account.name),
         &format!(
             "account {} is marked {} in its file",
             account.name,
@@ -364,7 +370,7 @@ async fn remove(account: &AccountNamed) -> Result<(), Failure> {
     directory.account(&key)?;
     let file = directory.change(&key, &|_| Some(String::new()), None)?;
     drop(directory);
-    let effect = Effect::wait(&account.files, account.wait.seconds).await;
+    let effect = RolloutStatus::wait(&account.files, account.wait.seconds).await;
     let saved = format!("account {} is gone from {}", account.name, file.display());
     effect.print(&format!("{saved}: its logins are refused"), &saved);
     effect.into_result()

@@ -11,7 +11,7 @@ use crate::admin::table::plain;
 const SUBMISSION_PORT: &str = "587";
 
 /// The settings of an application.
-pub struct Shown<'a> {
+pub struct ClientSettings<'a> {
     pub server: &'a str,
     pub username: &'a str,
     /// `None`: who made the account has it.
@@ -19,8 +19,8 @@ pub struct Shown<'a> {
     pub senders: &'a [String],
 }
 
-impl Shown<'_> {
-    fn place(&self) -> (&str, &str) {
+impl ClientSettings<'_> {
+    fn host_and_port(&self) -> (&str, &str) {
         let parts = self.server.rsplit_once(':');
         // An IPv6 address without a port ends in a group of digits too.
         let parts = parts.filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
@@ -30,7 +30,7 @@ impl Shown<'_> {
 
     /// For people.
     pub fn lines(&self) -> String {
-        let (host, port) = self.place();
+        let (host, port) = self.host_and_port();
         let senders: Vec<String> = self.senders.iter().map(|one| sender(one)).collect();
         let password = match self.password {
             Some(password) => password.expose(),
@@ -56,7 +56,7 @@ impl Shown<'_> {
 
     /// For programs.
     pub fn json(&self) -> Value {
-        let (host, port) = self.place();
+        let (host, port) = self.host_and_port();
         json!({ "host": host, "port": port.parse::<u16>().ok(), "encryption": "STARTTLS",
                 "username": self.username, "password": self.password.map(Secret::expose),
                 "senders": self.senders })
@@ -76,11 +76,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_application_is_told_all_that_it_asks_for() {
+    fn prints_all_client_settings() {
         let password = Secret::from("s3cret");
         let shown = |server, senders: &[&str]| {
             let senders: Vec<String> = senders.iter().map(|one| (*one).into()).collect();
-            let shown = Shown {
+            let shown = ClientSettings {
                 server,
                 username: "shop@default",
                 password: Some(&password),

@@ -48,7 +48,7 @@ impl NewAccount<'_> {
 }
 
 /// What a change does to the text of one resource; `None`: it is written in another way.
-pub type Change<'a> = dyn Fn(&str) -> Option<String> + 'a;
+pub type YamlEdit<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
 /// The new verifier stands first, and of the former ones the newest stays.
 pub fn with_verifier(text: &str, former: &[String], new: &str) -> Option<String> {
@@ -69,9 +69,9 @@ pub fn with_verifier(text: &str, former: &[String], new: &str) -> Option<String>
 }
 
 /// Without the line of this verifier.
-pub fn without_verifier(text: &str, gone: &str) -> Option<String> {
+pub fn without_verifier(text: &str, removed: &str) -> Option<String> {
     let mut lines = text.split_inclusive('\n');
-    let line = lines.find(|line| line.contains(gone))?;
+    let line = lines.find(|line| line.contains(removed))?;
     Some(text.replacen(line, "", 1))
 }
 
@@ -102,7 +102,7 @@ mod tests {
     const FILE: &str = "kind: SubmissionAccount\nspec:\n  # Ours.\n  senders: [a.example]\n  verifiers:\n    - 'V1'\n";
 
     #[test]
-    fn the_newest_verifier_stands_first_and_two_stay() {
+    fn newest_verifier_comes_first_and_two_are_kept() {
         let owned = |all: &[&str]| all.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
         let two = with_verifier(FILE, &owned(&["V1"]), "V2").unwrap();
         assert!(

@@ -15,7 +15,7 @@ pub const SUPPRESSIONS: &str = "suppressions.csv";
 /// The folders of an archive.
 pub const PARTS: [&str; 6] = ["files", "tls", "seal", "ca", "up-tls", "up-seal"];
 /// Files that mark the data directory of `up` or of a queue node.
-pub const NODE_MARKS: [&str; 2] = ["up.json", "IDENTITY"];
+pub const NODE_MARKER_FILES: [&str; 2] = ["up.json", "IDENTITY"];
 /// Bytes of one entry: the largest file that `suppress import` reads.
 pub const ENTRY_BYTES_MAX: u64 = 512 << 20;
 /// Bytes of the unpacked archive, which is checked in memory before anything is written.
@@ -152,7 +152,7 @@ fn is_allowed(path: &Path) -> bool {
         || (path.components().all(is_plain)
             && path.components().count() > 1
             && PARTS.iter().any(|part| path.starts_with(part))
-            && !NODE_MARKS.iter().any(|mark| path.ends_with(mark)))
+            && !NODE_MARKER_FILES.iter().any(|mark| path.ends_with(mark)))
 }
 
 #[cfg(test)]

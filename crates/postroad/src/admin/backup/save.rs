@@ -10,7 +10,9 @@ use std::path::Path;
 use proto::QueueClient;
 use suppression::{Entry, Table, file};
 
-use super::archive::{self, Contents, ENTRY_BYTES_MAX, NODE_MARKS, SUPPRESSIONS, TOTAL_BYTES_MAX};
+use super::archive::{
+    self, Contents, ENTRY_BYTES_MAX, NODE_MARKER_FILES, SUPPRESSIONS, TOTAL_BYTES_MAX,
+};
 use super::{connect, parts};
 use crate::admin::progress::Progress;
 use crate::admin::table::plain;
@@ -36,7 +38,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
         )));
     }
     let (mut contents, mut summary) = (Contents::new(), Vec::new());
-    let mut room = TOTAL_BYTES_MAX;
+    let mut remaining_bytes = TOTAL_BYTES_MAX;
     for part in parts(&flags.directories, &flags.connection.data) {
         let is_absent = |dir: &Path| part.flag == "--data" && matches!(dir.try_exists(), Ok(false));
         let is_skipped = part.flag == "-f" && flags.no_files;
@@ -58,7 +60,12 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
             ));
         }
         let before = contents.len();
-        collect(dir, Path::new(part.name), &mut contents, &mut room)?;
+        collect(
+            dir,
+            Path::new(part.name),
+            &mut contents,
+            &mut remaining_bytes,
+        )?;
         let count = contents.len() - before;
         if count == 0 && part.flag != "--data" {
             let reason = format!("it holds no files; check {}", part.flag);
@@ -132,30 +139,30 @@ async fn add_suppressions(client: &QueueClient, contents: &mut Contents) -> Resu
 }
 
 fn holds_queue(dir: &Path) -> bool {
-    NODE_MARKS.iter().any(|mark| dir.join(mark).exists())
+    NODE_MARKER_FILES.iter().any(|mark| dir.join(mark).exists())
 }
 
 /// Adds the files below `dir`. Links are followed, because certificates often are links; the
-/// system's limit on links in a path ends a loop with an error. `room` counts bytes.
+/// system's limit on links in a path ends a loop with an error. `remaining_bytes` counts bytes.
 fn collect(
     dir: &Path,
     name: &Path,
     contents: &mut Contents,
-    room: &mut u64,
+    remaining_bytes: &mut u64,
 ) -> Result<(), Failure> {
     for entry in fs::read_dir(dir).map_err(|error| cannot_save(dir, error))? {
         let entry = entry.map_err(|error| cannot_save(dir, error))?;
         let (path, name) = (entry.path(), name.join(entry.file_name()));
         let metadata = path.metadata().map_err(|error| cannot_save(&path, error))?;
         if metadata.is_file() {
-            *room = room
+            *remaining_bytes = remaining_bytes
                 .checked_sub(metadata.len())
                 .ok_or_else(|| cannot_save(&path, archive::ArchiveError::TooLarge))?;
             let file = File::open(&path).map_err(|error| cannot_save(&path, error))?;
             let bytes = input::read(&file, ENTRY_BYTES_MAX);
             contents.insert(name, bytes.map_err(|error| cannot_save(&path, error))?);
         } else if metadata.is_dir() && !path.ends_with(".git") && !holds_queue(&path) {
-            collect(&path, &name, contents, room)?;
+            collect(&path, &name, contents, remaining_bytes)?;
         } else {
             eprintln!(
                 "postroad: skipped {}: it is not configuration",

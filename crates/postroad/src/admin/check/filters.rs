@@ -9,14 +9,14 @@ pub fn milter(milter: &MilterSettings) -> String {
         MilterMail::Inbound => "inbound message",
         MilterMail::Submitted => "submitted message",
     };
-    let fate = match milter.on_failure {
+    let outcome = match milter.on_failure {
         MilterFailure::Defer => "deferred",
         MilterFailure::Accept => "accepted",
         MilterFailure::Reject => "refused",
         MilterFailure::Hold => "held",
     };
     format!(
-        "milter {} at {} has {} s for each {message}; if it fails, the message is {fate}",
+        "milter {} at {} has {} s for each {message}; if it fails, the message is {outcome}",
         milter.name,
         milter.address,
         milter.timeout.as_secs()
@@ -34,11 +34,14 @@ pub fn block_list(list: &BlockListSettings) -> String {
         true => String::new(),
         false => format!(" with {}", answers.join(", ")),
     };
-    let fate = match list.action {
+    let outcome = match list.action {
         BlockListAction::Reject => "refused",
         BlockListAction::Mark => "marked",
     };
-    format!("mail of clients that {} lists{with} is {fate}", list.zone)
+    format!(
+        "mail of clients that {} lists{with} is {outcome}",
+        list.zone
+    )
 }
 
 pub fn block_list_json(list: &BlockListSettings) -> Value {

@@ -8,10 +8,10 @@ use resource::{
 };
 use serde_json::{Value, json};
 
-use super::meaning::{OTHER_DOMAIN, shown};
+use super::meaning::{OTHER_DOMAIN, describe_target};
 
 /// Domains whose mail has smart hosts of its own, with these.
-pub fn own_ways(compiled: &Compiled, catalog: &Catalog) -> Vec<(String, String)> {
+pub fn domain_smart_hosts(compiled: &Compiled, catalog: &Catalog) -> Vec<(String, String)> {
     let documents = compiled.documents.iter();
     let domains = documents.filter(|one| one.key.kind == DocumentKind::RelayDomain);
     let ways = domains.filter_map(|one| {
@@ -50,7 +50,7 @@ pub fn smart_hosts(hosts: &[SmartHost]) -> String {
         };
         let sender = host.sender.as_ref();
         let sender = sender.map_or(String::new(), |sender| format!(", sent from {sender}"));
-        format!("{}{login}{sender}", shown(&host.target))
+        format!("{}{login}{sender}", describe_target(&host.target))
     };
     let hosts: Vec<String> = hosts.iter().map(host).collect();
     let title = if hosts.len() == 1 {
@@ -68,13 +68,13 @@ fn senders(account: &Account) -> Vec<String> {
 /// For people.
 pub fn account(account: &Account) -> String {
     let senders = senders(account).join(", ");
-    let but = match (account.suspended, account.verifiers.is_empty()) {
+    let caveat = match (account.suspended, account.verifiers.is_empty()) {
         (true, _) => "; it is suspended",
         (_, true) => "; it has no password yet",
         _ => "",
     };
     format!(
-        "{} may log in and send as {senders} (tenant {}, class {}){but}",
+        "{} may log in and send as {senders} (tenant {}, class {}){caveat}",
         account.username, account.tenant, account.class
     )
 }
@@ -101,5 +101,5 @@ pub fn listener(listener: &ListenerSettings) -> String {
 pub fn listener_json(listener: &ListenerSettings) -> Value {
     json!({ "name": &*listener.name, "port": listener.declared_port, "submission": listener.submission,
             "auth": listener.auth,
-            "clear_networks": listener.clear_networks.iter().map(ToString::to_string).collect::<Vec<_>>() })
+            "clear_networks": listener.cleartext_login_networks.iter().map(ToString::to_string).collect::<Vec<_>>() })
 }

@@ -10,20 +10,20 @@ use resource::{
 };
 use serde_json::{Value, json};
 
-use super::{Signing, filters, logins, reach, sinks};
+use super::{SigningKeyInfo, filters, logins, reach, sinks};
 use crate::admin::table::{size, span};
 
 /// A domain that nobody declares.
 pub(super) const OTHER_DOMAIN: &str = "other.invalid";
 
 /// For programs.
-pub fn json(compiled: &Compiled, signing: &[Signing<'_>], warnings: &[String]) -> Value {
+pub fn json(compiled: &Compiled, signing: &[SigningKeyInfo<'_>], warnings: &[String]) -> Value {
     let catalog = compiled.catalog();
     let senders = catalog.senders().map(|(domain, network, principal)| {
         json!({ "domain": domain, "network": network.to_string(),
                 "tenant": &*principal.tenant, "class": &*principal.class })
     });
-    let receivers = catalog.receivers().map(|(domain, inbound)| {
+    let receivers = catalog.inbound_domains().map(|(domain, inbound)| {
         json!({ "domain": domain, "tenant": &*inbound.tenant, "next_hop": next_hop(&catalog, domain),
                 "verification": inbound.verification })
     });
@@ -32,8 +32,9 @@ pub fn json(compiled: &Compiled, signing: &[Signing<'_>], warnings: &[String]) -
         json!({ "domain": domain, "selector": selector, "record_name": record_name(selector, domain),
                 "record": one.public.record() })
     });
-    let own_ways = logins::own_ways(compiled, &catalog).into_iter();
-    let own_ways = own_ways.map(|(domain, way)| json!({ "domain": domain, "next_hop": way }));
+    let domain_routes = logins::domain_smart_hosts(compiled, &catalog).into_iter();
+    let domain_routes =
+        domain_routes.map(|(domain, way)| json!({ "domain": domain, "next_hop": way }));
     let retry = catalog.retry();
     let (events, suppression) = (catalog.events(), catalog.suppression());
     let events = json!({ "days": events.days, "max_share": events.max_share_percent });
@@ -47,7 +48,7 @@ pub fn json(compiled: &Compiled, signing: &[Signing<'_>], warnings: &[String]) -
         "inbound_domains": catalog.counts().0, "receivers": receivers.collect::<Vec<_>>(),
         "senders": senders.collect::<Vec<_>>(), "warnings": warnings,
         "other_domains": next_hop(&catalog, OTHER_DOMAIN),
-        "smart_hosts_of_domains": own_ways.collect::<Vec<_>>(),
+        "smart_hosts_of_domains": domain_routes.collect::<Vec<_>>(),
         "accounts": catalog.accounts().map(|account| logins::account_json(account)).collect::<Vec<_>>(),
         "resolvers": catalog.resolvers().iter().map(ToString::to_string).collect::<Vec<_>>(),
         "retry": { "first_seconds": retry.first.as_secs(), "max_seconds": retry.max.as_secs(),
@@ -110,7 +111,7 @@ fn pacing_json(pacing: &Pacing) -> Value {
 }
 
 /// For people. Of pools and times only what is declared.
-pub fn lines(compiled: &Compiled, signing: &[Signing<'_>]) -> Vec<String> {
+pub fn lines(compiled: &Compiled, signing: &[SigningKeyInfo<'_>]) -> Vec<String> {
     let catalog = compiled.catalog();
     let (inbound, networks) = catalog.counts();
     let mut lines = vec![format!(
@@ -121,7 +122,7 @@ pub fn lines(compiled: &Compiled, signing: &[Signing<'_>]) -> Vec<String> {
     if let Some(rule) = reach::line(&reach::cluster(compiled)) {
         say(format!("{rule}; the routes below apply after that"));
     }
-    for (domain, inbound) in catalog.receivers() {
+    for (domain, inbound) in catalog.inbound_domains() {
         let verified = match inbound.verification {
             Verification::Off => "; it is not verified",
             Verification::Report => "",
@@ -136,7 +137,7 @@ pub fn lines(compiled: &Compiled, signing: &[Signing<'_>]) -> Vec<String> {
         "mail to other domains goes to {}",
         next_hop(&catalog, OTHER_DOMAIN)
     ));
-    for (domain, way) in logins::own_ways(compiled, &catalog) {
+    for (domain, way) in logins::domain_smart_hosts(compiled, &catalog) {
         say(format!("mail from @{domain} to these goes to {way}"));
     }
     for account in catalog.accounts() {
@@ -152,7 +153,7 @@ pub fn lines(compiled: &Compiled, signing: &[Signing<'_>]) -> Vec<String> {
             principal.tenant, principal.class
         ));
     }
-    for Signing { key, public } in signing {
+    for SigningKeyInfo { key, public } in signing {
         say(format!(
             "mail from {} is signed with selector {}, whose TXT record {} must be: {}",
             key.domain,
@@ -171,10 +172,12 @@ pub fn lines(compiled: &Compiled, signing: &[Signing<'_>]) -> Vec<String> {
     }
     if compiled.has_cluster() {
         cluster(&catalog).into_iter().for_each(&mut say);
-        of_pacing(catalog.pacing()).into_iter().for_each(&mut say);
+        describe_pacing(catalog.pacing())
+            .into_iter()
+            .for_each(&mut say);
     }
     if let Some(edge) = &compiled.edge {
-        say(of_edge(edge, catalog.edge_hostname()));
+        say(describe_edge(edge, catalog.edge_hostname()));
         edge.block_lists
             .iter()
             .map(filters::block_list)
@@ -182,7 +185,7 @@ pub fn lines(compiled: &Compiled, signing: &[Signing<'_>]) -> Vec<String> {
         edge.milters.iter().map(filters::milter).for_each(&mut say);
     }
     if let Some(pool) = &compiled.delivery {
-        say(of_delivery(pool, catalog.delivery_hostname()));
+        say(describe_delivery(pool, catalog.delivery_hostname()));
     }
     lines
 }
@@ -222,7 +225,7 @@ fn cluster(catalog: &Catalog) -> Vec<String> {
 }
 
 /// What differs from the built-in providers and rules.
-fn of_pacing(pacing: &Pacing) -> Vec<String> {
+fn describe_pacing(pacing: &Pacing) -> Vec<String> {
     let built_in = Pacing::default();
     let mut lines = Vec::new();
     for one in pacing.providers() {
@@ -259,81 +262,81 @@ fn of_pacing(pacing: &Pacing) -> Vec<String> {
     lines
 }
 
-fn of_edge(edge: &EdgeSettings, hostname: Option<&str>) -> String {
-    let mut says = Vec::new();
-    says.extend(hostname.map(|name| format!("called {name}")));
-    says.extend(
+fn describe_edge(edge: &EdgeSettings, hostname: Option<&str>) -> String {
+    let mut parts = Vec::new();
+    parts.extend(hostname.map(|name| format!("called {name}")));
+    parts.extend(
         edge.postmaster
             .as_ref()
             .map(|who| format!("mail to Postmaster goes to {who}")),
     );
-    says.extend(
+    parts.extend(
         edge.client_address
             .map(|from| format!("clientAddress {from:?}")),
     );
-    says.extend(edge.listeners.iter().map(logins::listener));
+    parts.extend(edge.listeners.iter().map(logins::listener));
     if !edge.proxies.is_empty() {
         let proxies: Vec<String> = edge.proxies.iter().map(ToString::to_string).collect();
-        says.push(format!("proxies in {}", proxies.join(", ")));
+        parts.push(format!("proxies in {}", proxies.join(", ")));
     }
     if !edge.disabled_extensions.is_empty() {
         let names = edge.disabled_extensions.iter().map(|one| one.keyword());
-        says.push(format!(
+        parts.push(format!(
             "do not offer {}",
             names.collect::<Vec<_>>().join(", ")
         ));
     }
     if let Some(id) = &edge.authentication_id {
-        says.push(format!("write Authentication-Results as {id}"));
+        parts.push(format!("write Authentication-Results as {id}"));
     }
     if !edge.greeting_pause.is_zero() {
-        says.push(format!("greets after {} s", edge.greeting_pause.as_secs()));
+        parts.push(format!("greets after {} s", edge.greeting_pause.as_secs()));
     }
-    says.push(format!(
+    parts.push(format!(
         "messages up to {} to {} recipients, {} connections, {} from one source",
         size(edge.message_size),
         edge.recipients,
         edge.connections,
         edge.connections_per_source
     ));
-    format!("edge nodes: {}", says.join("; "))
+    format!("edge nodes: {}", parts.join("; "))
 }
 
-fn of_delivery(pool: &DeliverySettings, hostname: Option<&str>) -> String {
-    let mut says = Vec::new();
-    says.extend(hostname.map(|name| format!("called {name}")));
+fn describe_delivery(pool: &DeliverySettings, hostname: Option<&str>) -> String {
+    let mut parts = Vec::new();
+    parts.extend(hostname.map(|name| format!("called {name}")));
     if pool.ipv4_only {
-        says.push("over IPv4 only".into());
+        parts.push("over IPv4 only".into());
     }
-    says.extend(
+    parts.extend(
         pool.ca
             .as_ref()
             .map(|name| format!("trusting the CA {name}")),
     );
     if pool.mta_sts == MtaSts::Disabled {
-        says.push("without MTA-STS".into());
+        parts.push("without MTA-STS".into());
     }
     if !pool.mta_sts_exceptions.is_empty() {
         let domains = pool.mta_sts_exceptions.join(", ");
-        says.push(format!("MTA-STS is not enforced for {domains}"));
+        parts.push(format!("MTA-STS is not enforced for {domains}"));
     }
     if pool.dane == Dane::TrustResolver {
-        says.push("with DANE, trusting the name servers".into());
+        parts.push("with DANE, trusting the name servers".into());
     }
-    says.push(format!(
+    parts.push(format!(
         "{} connections, {} to one site, {} messages each",
         pool.connections, pool.connections_per_site, pool.messages_per_connection
     ));
     if !pool.pool_limits.is_none() {
-        says.push(format!("all together {}", pool.pool_limits));
+        parts.push(format!("all together {}", pool.pool_limits));
     }
-    format!("delivery nodes: {}", says.join("; "))
+    format!("delivery nodes: {}", parts.join("; "))
 }
 
 fn next_hop(catalog: &Catalog, domain: &str) -> String {
     match catalog.route(domain) {
         Route::Targets(targets) => {
-            let targets: Vec<String> = targets.iter().map(shown).collect();
+            let targets: Vec<String> = targets.iter().map(describe_target).collect();
             targets.join(", ")
         }
         Route::SmartHosts(hosts) => logins::smart_hosts(&hosts),
@@ -342,7 +345,7 @@ fn next_hop(catalog: &Catalog, domain: &str) -> String {
 }
 
 /// A server, and how mail goes there unless by the default.
-pub(super) fn shown(target: &Target) -> String {
+pub(super) fn describe_target(target: &Target) -> String {
     let tls = match target.tls {
         TlsPolicy::Opportunistic => "",
         TlsPolicy::Off => " (tls Off)",
@@ -398,7 +401,7 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
     #[test]
     fn verification_filters_and_tls_policies_are_shown() {
         let compiled = resource::compile_dir(vec![("a.yaml".into(), CHECKS.into())]).unwrap();
-        let said = lines(&compiled, &[]).join("\n");
+        let summary = lines(&compiled, &[]).join("\n");
         for line in [
             "mail to @shop.example goes to a.test:25; DMARC is enforced",
             "write Authentication-Results as mx.shop.example",
@@ -407,7 +410,7 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
             "mail of clients that bl.test lists with 127.0.0.2, 127.0.0.3 is marked",
             "without MTA-STS; with DANE",
         ] {
-            assert!(said.contains(line), "{said}\n  without\n{line}");
+            assert!(summary.contains(line), "{summary}\n  without\n{line}");
         }
         let all = json(&compiled, &[], &[]);
         assert_eq!(all["receivers"][0]["verification"], "Enforce");
@@ -417,9 +420,9 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
     }
 
     #[test]
-    fn people_hear_the_declared_pacing_and_programs_all_of_it() {
+    fn text_shows_declared_pacing_and_json_shows_all() {
         let compiled = resource::compile_dir(vec![("a.yaml".into(), DIR.into())]).unwrap();
-        let said = lines(&compiled, &[]).join("\n");
+        let summary = lines(&compiled, &[]).join("\n");
         for line in [
             "provider partner (MX hosts under mx.partner.example): 1 connection, 10 messages a second; 20 message(s) a connection",
             "tenant shop: weight 3, no limit",
@@ -427,9 +430,9 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
             "no built-in reply rule applies",
             "all together 50000 messages an hour",
         ] {
-            assert!(said.contains(line), "{said}\n  without\n{line}");
+            assert!(summary.contains(line), "{summary}\n  without\n{line}");
         }
-        assert!(!said.contains("gmail"), "{said}");
+        assert!(!summary.contains("gmail"), "{summary}");
         let all = json(&compiled, &[], &[]);
         assert_eq!(all["delivery"]["pool_limits"]["messages_per_hour"], 50_000);
         assert_eq!(all["pacing"]["replies"][0]["action"], "PauseProvider");

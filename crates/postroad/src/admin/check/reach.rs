@@ -58,7 +58,7 @@ mod tests {
     use crate::admin::check::meaning;
 
     #[test]
-    fn check_names_who_really_gets_the_mail() {
+    fn check_shows_effective_recipients() {
         let compile = |delivery: &str| {
             let text = format!(
                 "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: c}}\nspec: {{delivery: {{{delivery}}}}}\n"

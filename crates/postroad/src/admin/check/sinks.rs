@@ -13,12 +13,12 @@ pub fn line(sink: &Sink) -> String {
         true => "all".to_owned(),
         false => kinds(sink).join(", "),
     };
-    let mut whose = match sink.all_tenants {
+    let mut tenants = match sink.all_tenants {
         true => "all tenants".to_owned(),
         false => format!("tenant {}", sink.namespace),
     };
     if !sink.classes.is_empty() {
-        whose += &format!(" (class {})", sink.classes.join(", "));
+        tenants += &format!(" (class {})", sink.classes.join(", "));
     }
     let state = if sink.suspended {
         "; it is suspended"
@@ -26,7 +26,7 @@ pub fn line(sink: &Sink) -> String {
         ""
     };
     format!(
-        "sink {} posts {kinds} events of {whose} to {}{state}",
+        "sink {} posts {kinds} events of {tenants} to {}{state}",
         sink.name, sink.url
     )
 }

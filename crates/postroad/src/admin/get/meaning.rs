@@ -14,21 +14,21 @@ use serde_json::{Value, json};
 use crate::admin::check::{reach, sinks};
 
 /// Tenants' domains that have signing keys in the queue. What a RelayDomain says of signatures is a wish.
-pub struct Signed(BTreeSet<(String, String)>);
+pub struct SignedDomains(BTreeSet<(String, String)>);
 
-impl Signed {
+impl SignedDomains {
     /// By the keys of all documents, and the bodies of those that everybody may read.
-    pub fn of<'a>(
+    pub fn from_documents<'a>(
         documents: impl Iterator<Item = &'a str>,
         bodies: &BTreeMap<String, Bytes>,
-    ) -> Signed {
+    ) -> SignedDomains {
         let all: Vec<DocumentKey> = documents.filter_map(|key| key.parse().ok()).collect();
         let named = all.iter().filter_map(|key| domain_of_key(key, &all));
         let domain = |key: &DocumentKey| {
             let body = DomainBody::decode(&**bodies.get(&key.to_string())?).ok()?;
             Some((body.tenant, body.domain))
         };
-        Signed(named.filter_map(domain).collect())
+        SignedDomains(named.filter_map(domain).collect())
     }
 
     /// A wildcard without keys of its own has those of the domain that it is below.
@@ -39,8 +39,8 @@ impl Signed {
 }
 
 /// A body: `says` for people, `body` for programs.
-pub fn of(key: &str, body: &[u8], signed: &Signed) -> Value {
-    let meant = match key.split('/').next() {
+pub fn of(key: &str, body: &[u8], signed: &SignedDomains) -> Value {
+    let description = match key.split('/').next() {
         Some("RelayDomain") => DomainBody::decode(body)
             .ok()
             .map(|body| domain(body, signed)),
@@ -54,7 +54,7 @@ pub fn of(key: &str, body: &[u8], signed: &Signed) -> Value {
         }
         _ => None,
     };
-    meant.unwrap_or_else(|| json!({ "says": format!("{} octets that this program cannot read", body.len()), "body": null }))
+    description.unwrap_or_else(|| json!({ "says": format!("{} octets that this program cannot read", body.len()), "body": null }))
 }
 
 fn sink(key: &str, body: &[u8]) -> Option<Value> {
@@ -67,7 +67,7 @@ fn ca_bundle(body: CaBundleBody) -> Value {
     let certificates = body
         .certificates
         .iter()
-        .filter_map(|der| keys::Certificate::of(der));
+        .filter_map(|der| keys::Certificate::from_der(der));
     let subjects: Vec<String> = certificates.map(|one| one.subject).collect();
     json!({ "says": format!("trusts {}", subjects.join(", ")), "body": { "subjects": subjects } })
 }
@@ -92,7 +92,7 @@ fn target(target: &TargetBody) -> String {
     }
 }
 
-fn domain(mut body: DomainBody, signed: &Signed) -> Value {
+fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
     // By the name in the document: that of a retired domain is nobody's.
     let has_key = signed.has(&body.tenant, &body.domain);
     let retired = body.retired.take();
@@ -114,7 +114,7 @@ fn domain(mut body: DomainBody, signed: &Signed) -> Value {
             false => targets.join(", "),
         };
         let known = recipients(inbound.recipients.as_ref());
-        let verification = Verification::of_number(inbound.verification);
+        let verification = Verification::from_number(inbound.verification);
         let verified = match verification {
             Verification::Off => ", not verified",
             Verification::Report => "",
@@ -207,13 +207,13 @@ fn limits(body: Option<&LimitsBody>) -> Value {
 
 /// What is kept of its passwords is shown to nobody.
 fn account(body: AccountBody) -> Value {
-    let but = match (body.suspended, body.verifiers.is_empty()) {
+    let caveat = match (body.suspended, body.verifiers.is_empty()) {
         (true, _) => ", suspended",
         (_, true) => ", without a password yet",
         _ => "",
     };
     let says = format!(
-        "{} sends as {}{but}",
+        "{} sends as {}{caveat}",
         body.username,
         body.senders.join(", ")
     );
@@ -243,7 +243,7 @@ fn pacing(body: &PacingBody) -> (String, Value) {
     let replies = body.replies.iter().map(|one| {
         let provider = (!one.provider.is_empty()).then_some(&one.provider);
         json!({ "name": one.name, "provider": provider, "codes": one.codes, "enhanced": one.enhanced, "text": one.text,
-                "action": ReplyAction::of_number(one.action), "pause_seconds": some(one.pause_seconds) })
+                "action": ReplyAction::from_number(one.action), "pause_seconds": some(one.pause_seconds) })
     });
     let mut says = format!(
         "; pacing: {} provider(s), {} tenant(s), {} reply rule(s)",
@@ -353,8 +353,8 @@ spec:
 ";
 
     #[test]
-    fn documents_say_what_is_so() {
-        let verifier = sasl::Verifier::of_password("p", [1; sasl::SALT_OCTETS]).to_string();
+    fn document_summaries_are_accurate() {
+        let verifier = sasl::Verifier::from_password("p", [1; sasl::SALT_BYTES]).to_string();
         let text = DIR.replace("VERIFIER", &verifier);
         let compiled = compile_dir(vec![("a.yaml".into(), text)]).unwrap();
         let documents = compiled.documents.iter();
@@ -366,7 +366,7 @@ spec:
                 .keys()
                 .map(String::as_str)
                 .chain(keys.iter().copied());
-            let signed = Signed::of(all, &bodies);
+            let signed = SignedDomains::from_documents(all, &bodies);
             let says = bodies
                 .iter()
                 .map(|(key, body)| of(key, body, &signed)["says"].to_string());
@@ -386,7 +386,7 @@ spec:
         }
         assert_eq!(says(&[]).matches("unsigned, as it has no key").count(), 3);
         let key = "RelayCluster/default/postroad";
-        let cluster = of(key, &bodies[key], &Signed(BTreeSet::new()));
+        let cluster = of(key, &bodies[key], &SignedDomains(BTreeSet::new()));
         assert_eq!(cluster["body"]["redirect_to"], "qa@shop.example");
         let pacing = &cluster["body"]["pacing"];
         assert_eq!(

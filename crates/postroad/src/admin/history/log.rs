@@ -10,7 +10,7 @@ use proto::CallError;
 use proto::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 
 use super::accounts::AccountReader;
-use super::text::{detail, or, time};
+use super::text::{detail, or_fallback, time};
 use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};
 use crate::admin::names::{self, Selection};
 use crate::admin::table::plain;
@@ -214,7 +214,7 @@ fn line(event: &Event) -> String {
         line += &format!(
             "{}  {} -> {}  ",
             event.message,
-            or(&event.sender, "<>"),
+            or_fallback(&event.sender, "<>"),
             event.recipient
         );
     }

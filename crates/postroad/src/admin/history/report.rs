@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use suppression::file::escape_cell;
 
 use super::accounts;
-use super::text::{detail, duration, or, time};
+use super::text::{detail, duration, or_fallback, time};
 use crate::admin::names::{self, Selection};
 use crate::admin::table::{plain, table};
 use crate::admin::{connect, print_json};
@@ -126,7 +126,7 @@ pub fn notes(query: &ReportQuery, report: &Table) -> String {
 fn to_table(by: &[impl Display], report: &Table) -> String {
     // The rarer kinds get a column only if they occur.
     let mut kinds = Kind::ALL.to_vec();
-    kinds.retain(|kind| *kind <= Kind::Expired || report.total.of(*kind) > 0);
+    kinds.retain(|kind| *kind <= Kind::Expired || report.total.by_kind(*kind) > 0);
     let names = by
         .iter()
         .map(ToString::to_string)
@@ -137,7 +137,7 @@ fn to_table(by: &[impl Display], report: &Table) -> String {
 
     let row = |mut cells: Vec<String>, counts: &Counts| {
         cells.resize(by.len(), String::new());
-        cells.extend(kinds.iter().map(|kind| counts.of(*kind).to_string()));
+        cells.extend(kinds.iter().map(|kind| counts.by_kind(*kind).to_string()));
         cells.extend(PERCENTILES.map(|percent| delay(counts, percent)));
         cells.push(bounce_reasons(counts));
         cells
@@ -145,7 +145,9 @@ fn to_table(by: &[impl Display], report: &Table) -> String {
     let mut rows = Vec::new();
     for (key, counts) in &report.rows {
         rows.push(row(
-            key.iter().map(|value| plain(or(value, "-"))).collect(),
+            key.iter()
+                .map(|value| plain(or_fallback(value, "-")))
+                .collect(),
             counts,
         ));
     }
@@ -179,7 +181,7 @@ fn bounce_reasons(counts: &Counts) -> String {
 fn figures(counts: &Counts) -> Vec<(String, Option<u64>)> {
     let kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Gap);
     kinds
-        .map(|kind| (kind.to_string(), Some(counts.of(kind))))
+        .map(|kind| (kind.to_string(), Some(counts.by_kind(kind))))
         .chain([("corrected".to_owned(), Some(counts.corrected()))])
         .chain(
             Reason::ALL.map(|reason| (format!("bounced_{reason}"), Some(counts.bounced(reason)))),
@@ -232,8 +234,8 @@ pub fn to_csv(by: &[impl Display], report: &Table) -> std::io::Result<String> {
                 .chain(figures),
         )?;
     }
-    let octets = writer.into_inner().map_err(|error| error.into_error())?;
-    String::from_utf8(octets).map_err(std::io::Error::other)
+    let bytes = writer.into_inner().map_err(|error| error.into_error())?;
+    String::from_utf8(bytes).map_err(std::io::Error::other)
 }
 
 #[cfg(test)]
@@ -241,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_stays_text() {
+    fn keys_are_escaped_in_csv_and_table() {
         for (key, cell) in [
             ("=1+1", "'=1+1"),
             ("a;@b", "a;'@b"),
@@ -259,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn notes_mention_missing_data() {
         let mut report = Table::default();
         assert_eq!(notes(&ReportQuery::default(), &report), "");
         report.total.add(&Event::default());

@@ -29,7 +29,7 @@ pub fn duration(ms: u64) -> String {
 }
 
 /// The text, or `fallback` if it is empty.
-pub fn or<'a>(text: &'a str, fallback: &'a str) -> &'a str {
+pub fn or_fallback<'a>(text: &'a str, fallback: &'a str) -> &'a str {
     if text.is_empty() { fallback } else { text }
 }
 
@@ -60,12 +60,12 @@ pub fn detail(event: &Event) -> String {
         Detail::Attempt(it) => reply(it),
         Detail::Action { actor, reason } => {
             let colon = if reason.is_empty() { "" } else { ": " };
-            format!("by {}{colon}{reason}", or(actor, "the relay"))
+            format!("by {}{colon}{reason}", or_fallback(actor, "the relay"))
         }
         Detail::Feedback(it) => format!(
             "{} reported: {}",
-            or(&it.reporter, "a host"),
-            or(&it.text, &it.status)
+            or_fallback(&it.reporter, "a host"),
+            or_fallback(&it.text, &it.status)
         ),
         Detail::Gap(it) => {
             let since = match it.since_ms {

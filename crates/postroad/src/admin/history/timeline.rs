@@ -10,7 +10,7 @@ use proto::client::HISTORY_EVENTS_MAX;
 use proto::v1::{ItemSummary, ShowResponse, Verdict};
 use serde_json::{Value, json};
 
-use super::text::{detail, duration, or, reply, time};
+use super::text::{detail, duration, or_fallback, reply, time};
 use crate::admin::item;
 use crate::admin::table::{plain, table};
 
@@ -146,7 +146,7 @@ impl Timeline {
         if let Some(first) = self.recipients.values().find_map(|it| it.events.first()) {
             let (sender, id) = (
                 item::sender(&first.sender),
-                plain(or(&first.message_id, "none")),
+                plain(or_fallback(&first.message_id, "none")),
             );
             text += &format!("from {sender}, Message-ID {id}\n");
         }
@@ -237,7 +237,7 @@ impl Recipient {
     /// A status word, and a sentence.
     fn verdict(&self) -> (&'static str, String) {
         let (status, mut sentence) = match (self.outcome(), &self.queued) {
-            (Some(event), _) => (event.kind.as_str(), ended(event)),
+            (Some(event), _) => (event.kind.as_str(), describe_outcome(event)),
             (None, Some(queued)) => waiting(queued, self.events.is_empty()),
             (None, None) => (
                 "unknown",
@@ -269,7 +269,7 @@ fn waiting(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) 
             "sending",
             format!(
                 "It is being delivered by {}.",
-                or(&queued.node, "a delivery node")
+                or_fallback(&queued.node, "a delivery node")
             ),
         ),
         _ => (
@@ -284,9 +284,9 @@ fn waiting(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) 
     (status, sentence)
 }
 
-fn ended(event: &Event) -> String {
+fn describe_outcome(event: &Event) -> String {
     let attempt = event.attempt().cloned().unwrap_or_default();
-    let host = or(&attempt.host, "the next hop");
+    let host = or_fallback(&attempt.host, "the next hop");
     let after = duration(event.time_ms.saturating_sub(event.accepted_ms));
     match event.kind {
         // Mail to a return path domain that is not forwarded.
@@ -321,11 +321,14 @@ fn ended(event: &Event) -> String {
 /// The host, address, TLS and duration of an event's connection. Unknown parts are empty.
 pub fn connection(event: &Event) -> (&str, &str, &str, String) {
     match &event.detail {
-        Detail::Acceptance(it) if !it.is_report => {
-            ("", &*it.client_address, or(&it.tls, "none"), String::new())
-        }
+        Detail::Acceptance(it) if !it.is_report => (
+            "",
+            &*it.client_address,
+            or_fallback(&it.tls, "none"),
+            String::new(),
+        ),
         Detail::Attempt(it) if !it.host.is_empty() => {
-            let tls = or(&it.tls, if it.code == 0 { "" } else { "none" });
+            let tls = or_fallback(&it.tls, if it.code == 0 { "" } else { "none" });
             (
                 &*it.host,
                 &*it.address,
@@ -350,7 +353,7 @@ fn step(event: &Event) -> Vec<String> {
         &took,
         &detail,
     ];
-    cells.map(|cell| plain(or(cell, "-"))).into()
+    cells.map(|cell| plain(or_fallback(cell, "-"))).into()
 }
 
 #[cfg(test)]
@@ -368,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_claims_only_what_is_known() {
+    fn status_is_unknown_without_final_event() {
         use Kind::*;
         for (kinds, status, ending) in [
             ([Accepted, Deferred, Deferred], "unknown", "unknown"),
@@ -386,7 +389,7 @@ mod tests {
     #[test]
     fn no_server_is_named_for_returned_mail_that_the_relay_kept() {
         let sentence = |host: &str| {
-            ended(&Event {
+            describe_outcome(&Event {
                 class: "feedback".into(),
                 detail: Detail::Attempt(Attempt {
                     host: host.into(),
@@ -423,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn no_field_moves_the_cursor() {
+    fn control_characters_are_escaped_in_all_fields() {
         let bad = || std::sync::Arc::<str>::from("\x1b[2J\u{9b}\r\nforged");
         let detail = Detail::Attempt(Attempt {
             host: bad(),

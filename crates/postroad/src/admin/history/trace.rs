@@ -14,7 +14,7 @@ use crate::admin::table::plain;
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::history::Trace;
-use crate::settings::{Named, Output};
+use crate::settings::{MessageSelector, Output};
 
 /// Events searched for each wanted message: more than one recipient gets in five days of retries.
 const EVENTS_PER_MESSAGE: usize = 200;
@@ -25,7 +25,7 @@ const HISTORY_LAG: Duration = Duration::from_millis(200);
 
 /// The result of a search.
 #[derive(Default)]
-struct Found {
+struct SearchResult {
     /// Each message after its time of acceptance; 0 if that is unknown.
     messages: Vec<(u64, Ulid)>,
     gaps: Vec<Event>,
@@ -40,20 +40,20 @@ struct Found {
 pub async fn run(settings: Trace) -> Result<(), Failure> {
     let filter = super::filter(settings.search)?;
     let client = connect(&settings.connection)?;
-    let id = settings.id.as_deref().map(events::bare);
-    let Found {
+    let id = settings.id.as_deref().map(events::trim_angle_brackets);
+    let SearchResult {
         messages,
         mut gaps,
         more,
-    } = match id.map(str::parse::<Named>) {
+    } = match id.map(str::parse::<MessageSelector>) {
         _ if id == Some("") => {
             return Err(Failure::usage(
                 "the id is empty; give a queue id or a Message-ID",
             ));
         }
-        Some(Ok(named)) => Found {
+        Some(Ok(named)) => SearchResult {
             messages: vec![(0, named.message)],
-            ..Found::default()
+            ..SearchResult::default()
         },
         _ => {
             let filter = Filter {
@@ -110,12 +110,16 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn search(client: &QueueClient, filter: &Filter, limit: usize) -> Result<Found, Failure> {
+async fn search(
+    client: &QueueClient,
+    filter: &Filter,
+    limit: usize,
+) -> Result<SearchResult, Failure> {
     let wanted = (limit * EVENTS_PER_MESSAGE).min(HISTORY_EVENTS_MAX);
     let events = client.history().find(filter, wanted).await?;
-    let mut found = Found {
+    let mut found = SearchResult {
         more: events.len() == wanted,
-        ..Found::default()
+        ..SearchResult::default()
     };
     for event in events.into_iter().rev() {
         if event.kind == Kind::Gap {

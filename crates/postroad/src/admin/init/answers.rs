@@ -117,7 +117,7 @@ fn smart_host(flags: &Init, prompt: &Prompt) -> Result<Option<SmartHost>, Failur
     let password = if flags.password_stdin {
         password::from_stdin()?
     } else if let Some(file) = &flags.password_file {
-        password::to_log_in(&username, Some(file))?
+        password::for_login(&username, Some(file))?
     } else {
         prompt.password(&username)?
     };
@@ -220,7 +220,7 @@ impl Prompt {
             }
             match one_line(typed.expose()) {
                 Ok(line) => return Ok(line.into()),
-                Err(why) => eprintln!("The password {why}."),
+                Err(reason) => eprintln!("The password {reason}."),
             }
         }
     }

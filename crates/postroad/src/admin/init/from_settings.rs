@@ -40,16 +40,16 @@ impl Generated {
         let password = password.map(|text| text.to_string_lossy().into_owned());
         let password = password.as_deref().filter(|text| !text.is_empty());
         let all = [
-            (HOST, given(flags.smart_host.as_deref())),
-            (PROVIDER, given(flags.smart_host_provider.as_deref())),
-            (USER, given(flags.smart_host_username.as_deref())),
+            (HOST, non_empty(flags.smart_host.as_deref())),
+            (PROVIDER, non_empty(flags.smart_host_provider.as_deref())),
+            (USER, non_empty(flags.smart_host_username.as_deref())),
             (PASSWORD_VARIABLE, password),
             (
                 PASSWORD_FILE,
-                given(flags.smart_host_password_file.as_deref()),
+                non_empty(flags.smart_host_password_file.as_deref()),
             ),
-            (NETWORKS, given(flags.allowed_networks.as_deref())),
-            (DOMAINS, given(flags.sender_domains.as_deref())),
+            (NETWORKS, non_empty(flags.allowed_networks.as_deref())),
+            (DOMAINS, non_empty(flags.sender_domains.as_deref())),
         ];
         let Some((first, _)) = all.into_iter().find(|(_, value)| value.is_some()) else {
             return Ok(None);
@@ -86,7 +86,7 @@ impl Generated {
 }
 
 /// Compose passes an undefined variable as an empty one, so empty means unset.
-fn given(value: Option<&str>) -> Option<&str> {
+fn non_empty(value: Option<&str>) -> Option<&str> {
     value.map(str::trim).filter(|text| !text.is_empty())
 }
 
@@ -122,20 +122,23 @@ fn provider(name: &str) -> Result<Provider, Failure> {
 }
 
 fn smart_host(flags: &SmartHostRelay, password: Option<&str>) -> Result<SmartHost, Failure> {
-    let provider = provider(given(flags.smart_host_provider.as_deref()).unwrap_or("other"))?;
+    let provider = provider(non_empty(flags.smart_host_provider.as_deref()).unwrap_or("other"))?;
     let (preset, default) = answers::preset(provider);
-    let server = given(flags.smart_host.as_deref()).or(default);
+    let server = non_empty(flags.smart_host.as_deref()).or(default);
     let server = server.ok_or_else(|| missing(HOST, "the provider's HOST[:PORT]"))?;
     let (host, port) = answers::server(server).map_err(|error| invalid(HOST, error))?;
     let default = answers::default_username(provider);
-    let username = given(flags.smart_host_username.as_deref()).or(default);
+    let username = non_empty(flags.smart_host_username.as_deref()).or(default);
     let username = username.ok_or_else(|| missing(USER, "the user name at the provider"))?;
     let username = one_line(username).map_err(|_| invalid(USER, "write one line of text"))?;
-    let password = match (password, given(flags.smart_host_password_file.as_deref())) {
+    let password = match (
+        password,
+        non_empty(flags.smart_host_password_file.as_deref()),
+    ) {
         (Some(text), None) => one_line(text)
             .map(Secret::from)
-            .map_err(|why| Failure::usage(format!("{PASSWORD_VARIABLE} {why}")))?,
-        (None, Some(file)) => password::to_log_in(&username, Some(Path::new(file)))
+            .map_err(|reason| Failure::usage(format!("{PASSWORD_VARIABLE} {reason}")))?,
+        (None, Some(file)) => password::for_login(&username, Some(Path::new(file)))
             .map_err(|error| invalid(PASSWORD_FILE, error))?,
         _ => {
             return Err(Failure::usage(format!(

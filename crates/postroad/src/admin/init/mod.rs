@@ -11,7 +11,7 @@ use ::doctor::Record;
 use resource::DkimAlgorithm;
 
 use super::account::{self, FirstAccount};
-use super::table::shell_word;
+use super::table::shell_quote;
 use super::{dkim, new_file};
 use crate::failure::Failure;
 use crate::resource_dir;
@@ -24,7 +24,7 @@ pub fn run(settings: &Init) -> Result<(), Failure> {
     let dir = settings.directory.as_path();
     require_empty(dir)?;
     let answers = answers::collect(settings)?;
-    let account = account::first(&answers.account, &answers.domain);
+    let account = account::first_account(&answers.account, &answers.domain);
     let mut files = text::resources(&answers);
     files.push((account.file_name.clone(), account.yaml.clone()));
     resource_dir::compile(dir, files.clone()).map_err(Failure::usage)?;
@@ -89,7 +89,7 @@ fn print_next_steps(dir: &Path, answers: &Answers, account: &FirstAccount) {
         account.settings
     );
     println!("{}", account::certificate_note(Path::new(DATA_DEFAULT)));
-    let dir = shell_word(&dir.to_string_lossy());
+    let dir = shell_quote(&dir.to_string_lossy());
     println!("\nStart the relay:\n\n  postroad up -f {dir}");
     println!("\nThen, in another terminal, check the DNS records and send a message:\n");
     println!("  postroad doctor {domain} -f {dir}");

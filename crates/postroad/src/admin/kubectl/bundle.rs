@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::settings::Bundle;
 
 /// Kinds of which all objects in the relay's namespace are packed.
-const DECLARED: [&str; 9] = [
+const NAMESPACE_KINDS: [&str; 9] = [
     "relayclusters.postroad.dev",
     "edgepools.postroad.dev",
     "queuepools.postroad.dev",
@@ -29,7 +29,7 @@ const DECLARED: [&str; 9] = [
     "events",
 ];
 /// Kinds of which the objects with the relay's label are packed, as its pods are.
-const OWNED: [&str; 5] = [
+const LABELLED_KINDS: [&str; 5] = [
     "deployments",
     "services",
     "persistentvolumeclaims",
@@ -94,13 +94,13 @@ impl Collector<'_> {
         )?;
         for command in COMMANDS {
             let file = format!("queue/{}.json", command.replace(' ', "-"));
-            self.add(&file, ask(cluster, relay, command).await)?;
+            self.add(&file, run_plugin_command(cluster, relay, command).await)?;
         }
-        for kind in DECLARED {
+        for kind in NAMESPACE_KINDS {
             self.objects("relay", namespace, &[kind]).await?;
         }
         let selector = format!("--selector=postroad.dev/cluster={relay}");
-        for kind in OWNED {
+        for kind in LABELLED_KINDS {
             self.objects("relay", namespace, &[kind, &selector]).await?;
         }
         self.pods("relay", namespace, &selector).await?;
@@ -168,7 +168,11 @@ impl Collector<'_> {
 }
 
 /// The output of one of the plugin's own commands. `status` fails for an unhealthy queue and still prints what is wanted here.
-async fn ask(cluster: &Cluster, relay: &str, words: &str) -> Result<String, Failure> {
+async fn run_plugin_command(
+    cluster: &Cluster,
+    relay: &str,
+    words: &str,
+) -> Result<String, Failure> {
     let mut command = Command::new(std::env::current_exe().map_err(Failure::failed)?);
     command
         .arg0(PROGRAM)

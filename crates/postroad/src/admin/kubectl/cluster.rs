@@ -15,7 +15,7 @@ pub const OPERATOR_PODS: &str = "--selector=app.kubernetes.io/name=postroad-oper
 /// kubectl would wait for ever. A minute is enough for a long log over a slow link.
 const REQUEST_TIMEOUT: &str = "--request-timeout=60s";
 /// What to do when the API server refuses the way to the gateway.
-pub const GATEWAY_ROLE: &str = "ask for the Role RELEASE-operator-gateway in the operator's namespace, or correct --operator-namespace";
+pub const GATEWAY_ROLE_ADVICE: &str = "ask for the Role RELEASE-operator-gateway in the operator's namespace, or correct --operator-namespace";
 
 pub struct Cluster {
     pub kube: Kube,
@@ -103,7 +103,7 @@ impl Cluster {
         let pods = self
             .list(&self.operator_namespace, &["pods", OPERATOR_PODS])
             .await;
-        let pods = pods.map_err(|failure| advise(failure, GATEWAY_ROLE))?;
+        let pods = pods.map_err(|failure| advise(failure, GATEWAY_ROLE_ADVICE))?;
         let found = pods.iter().find_map(|pod| gateway(pod, &self.namespace));
         found.ok_or_else(|| {
             Failure::Unreachable(format!(
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operator_must_be_ready_stay_and_watch_the_namespace() {
+    fn operator_must_be_ready_not_terminating_and_watch_namespace() {
         let pod = json!({
             "metadata": {"name": "a", "deletionTimestamp": null},
             "spec": {"serviceAccountName": "operator", "containers": [{

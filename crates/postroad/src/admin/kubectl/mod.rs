@@ -121,7 +121,7 @@ impl Plugin {
             cluster.pin_context();
         }
         // This comes first, because a credential plugin may need the terminal.
-        let own = token::own(&cluster).await?;
+        let own = token::user_token(&cluster).await?;
         let relay = format!("{}/{}", cluster.namespace, cluster.relay().await?);
         let operator = cluster.operator().await?;
         let is_own_token = own.is_some();
@@ -135,10 +135,10 @@ impl Plugin {
         }
         let tunnel = Tunnel::open(&cluster, &operator).await?;
         gateway.set_port(tunnel.port);
-        let client = CLIENT.get_or_init(|| QueueClient::through(gateway.clone()));
+        let client = CLIENT.get_or_init(|| QueueClient::via_gateway(gateway.clone()));
         let work = async {
             // A command would wait for the topology, and report a refusal as a timeout.
-            match client.admin().refusal(Gateway::ANY_NODE).await {
+            match client.admin().access_error(Gateway::ANY_NODE).await {
                 Some(CallError::Declined { text } | CallError::Forbidden { text }) => {
                     Err(Failure::Failed(plain(&text)))
                 }
@@ -152,9 +152,9 @@ impl Plugin {
                 client,
                 is_own_token,
             };
-            renewal.during(tunnel, work).await
+            renewal.run_with_renewal(tunnel, work).await
         } else {
-            tunnel.during(work).await
+            tunnel.run_while_open(work).await
         };
         outcome.map_err(|failure| match failure {
             Failure::Unreachable(text) => Failure::Unreachable(
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn only_calls_to_a_queue_that_is_not_named_use_the_gateway() {
+    fn gateway_is_used_only_without_explicit_queue() {
         for line in [
             "status",
             "members list --context prod",

@@ -33,12 +33,12 @@ pub fn file(content: &str) -> String {
             },
         });
     // A key in PEM spans lines.
-    keys::hide(&lines.collect::<Vec<_>>().join("\n")).into_owned() + "\n"
+    keys::redact_keys(&lines.collect::<Vec<_>>().join("\n")).into_owned() + "\n"
 }
 
 fn json(value: Value) -> Value {
     match value {
-        Value::String(text) => without_addresses(&keys::hide(&text)).into(),
+        Value::String(text) => without_addresses(&keys::redact_keys(&text)).into(),
         Value::Array(items) => items.into_iter().map(json).collect(),
         Value::Object(fields) => {
             let fields = fields.into_iter().map(|(name, mut value)| {

@@ -31,7 +31,7 @@ pub struct Renewal<'a> {
 
 impl Renewal<'_> {
     /// Does the work and closes the tunnel.
-    pub async fn during(
+    pub async fn run_with_renewal(
         &self,
         tunnel: Tunnel,
         work: impl Future<Output = Result<(), Failure>>,
@@ -53,11 +53,13 @@ impl Renewal<'_> {
     async fn keep_tunnel(&self, tunnel: &mut Option<Tunnel>) -> Infallible {
         loop {
             if let Some(open) = tunnel.as_mut() {
-                let why = open.ended().await;
+                let error = open.ended().await;
                 // Another process could take the old port, and would be sent the token.
                 self.gateway.set_port(Gateway::NO_PORT);
                 *tunnel = None;
-                eprintln!("postroad: the port-forward to the operator ended ({why}); reopening it");
+                eprintln!(
+                    "postroad: the port-forward to the operator ended ({error}); reopening it"
+                );
             }
             sleep(REOPEN_PAUSE).await;
             match self.open_tunnel().await {
@@ -66,7 +68,7 @@ impl Renewal<'_> {
                     *tunnel = Some(open);
                     eprintln!("postroad: the port-forward is open again");
                 }
-                Err(why) => eprintln!("postroad: cannot reopen the port-forward yet: {why}"),
+                Err(error) => eprintln!("postroad: cannot reopen the port-forward yet: {error}"),
             }
         }
     }
@@ -79,13 +81,13 @@ impl Renewal<'_> {
     async fn keep_token(&self) -> Infallible {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let refusal = self.client.admin().refusal(Gateway::ANY_NODE).await;
+            let refusal = self.client.admin().access_error(Gateway::ANY_NODE).await;
             if matches!(
                 refusal,
                 Some(CallError::Declined { .. } | CallError::Forbidden { .. })
             ) {
-                if let Err(why) = self.renew_token().await {
-                    eprintln!("postroad: cannot renew the token: {why}");
+                if let Err(error) = self.renew_token().await {
+                    eprintln!("postroad: cannot renew the token: {error}");
                 }
                 sleep(RENEWAL_PAUSE).await;
             }
@@ -97,7 +99,7 @@ impl Renewal<'_> {
         let operator = self.cluster.operator().await?;
         let token = if self.is_own_token {
             let reread = Cluster::new(self.cluster.kube.clone()).await?;
-            let token = token::own(&reread).await?;
+            let token = token::user_token(&reread).await?;
             token.ok_or_else(|| Failure::failed("the kubeconfig no longer provides one"))?
         } else {
             token::create(self.cluster, &operator).await?

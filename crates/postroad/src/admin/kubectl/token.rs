@@ -13,7 +13,7 @@ use super::cluster::{Cluster, Operator, advise, array, find};
 use crate::failure::Failure;
 
 /// The user's own token. `None`: they log in with a client certificate, or asked for a ServiceAccount.
-pub async fn own(cluster: &Cluster) -> Result<Option<String>, Failure> {
+pub async fn user_token(cluster: &Cluster) -> Result<Option<String>, Failure> {
     let user = &cluster.config["users"][0]["user"];
     if cluster.kube.service_account.is_some() {
         return Ok(None);
@@ -85,9 +85,9 @@ fn resolve(cluster: &Cluster, path: &str) -> PathBuf {
 /// Runs a credential plugin. It may return a client certificate and no token.
 async fn exec(cluster: &Cluster, plugin: &Value) -> Result<Option<String>, Failure> {
     let program = plugin["command"].as_str().unwrap_or_default();
-    let failed = |why: String| {
+    let failed = |reason: String| {
         Failure::Failed(format!(
-            "the kubeconfig's credential plugin {program} failed: {why}; check that kubectl itself can log in"
+            "the kubeconfig's credential plugin {program} failed: {reason}; check that kubectl itself can log in"
         ))
     };
     let mut command = match program.contains('/') {
@@ -159,7 +159,7 @@ mod tests {
             namespace: String::new(),
             operator_namespace: String::new(),
         };
-        own(&cluster).await
+        user_token(&cluster).await
     }
 
     fn plugin(script: &str, status: Value) -> Value {

@@ -8,7 +8,7 @@ use tokio::process::Child;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::cluster::{self, Cluster, GATEWAY_ROLE, Operator};
+use super::cluster::{self, Cluster, GATEWAY_ROLE_ADVICE, Operator};
 use crate::failure::Failure;
 
 /// How long kubectl may take to listen. It needs a few requests to the API server.
@@ -53,7 +53,7 @@ impl Tunnel {
             }
             Ok(None) => {
                 let failure = kubectl.await.unwrap_or_else(Failure::failed);
-                Err(cluster::advise(failure, GATEWAY_ROLE))
+                Err(cluster::advise(failure, GATEWAY_ROLE_ADVICE))
             }
             Err(_) => {
                 stop(kubectl).await;
@@ -67,13 +67,13 @@ impl Tunnel {
     }
 
     /// Does the work and closes the tunnel. The work ends with kubectl, because another process could then take the port.
-    pub async fn during(
+    pub async fn run_while_open(
         mut self,
         work: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
         let outcome = tokio::select! {
             outcome = work => outcome,
-            why = self.ended() => return Err(lost(why)),
+            cause = self.ended() => return Err(tunnel_lost_error(cause)),
         };
         self.close().await;
         outcome
@@ -89,9 +89,9 @@ impl Tunnel {
     }
 }
 
-fn lost(why: Failure) -> Failure {
+fn tunnel_lost_error(cause: Failure) -> Failure {
     Failure::Unreachable(format!(
-        "the port-forward to the operator ended ({why}); run the command again"
+        "the port-forward to the operator ended ({cause}); run the command again"
     ))
 }
 

@@ -67,7 +67,7 @@ pub fn words(action: AdminAction) -> Wording {
 /// Code 2 without a selection, or where it would ask and nobody can answer.
 pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), Failure> {
     let words = words(action);
-    selected(words.verb, settings.filter.narrows(), settings.all)?;
+    check_selection(words.verb, settings.filter.narrows(), settings.all)?;
     let client = connect(&settings.connection)?;
     let admin = client.admin();
     let (items, more) = find(&client, &settings.filter, ACT_ITEMS_MAX).await?;
@@ -102,13 +102,13 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
         Output::Json => print_json(
             &json!({ "done": answer.done, "marked": answer.marked, "missing": answer.missing }),
         ),
-        Output::Table => print!("{}", said(&words, &answer)),
+        Output::Table => print!("{}", format_result(&words, &answer)),
     }
     Ok(())
 }
 
 /// Either a selection or `--all`: one that says both may mean either.
-fn selected(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> {
+fn check_selection(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> {
     match (narrows, all) {
         (true, false) | (false, true) => Ok(()),
         (false, false) => Err(Failure::usage(format!(
@@ -121,7 +121,7 @@ fn selected(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> {
 }
 
 /// What was done, a line for each outcome.
-fn said(words: &Wording, answer: &ActResponse) -> String {
+fn format_result(words: &Wording, answer: &ActResponse) -> String {
     let verb = words.verb;
     if (answer.done, answer.marked, answer.missing) == (0, 0, 0) {
         return format!(
@@ -164,7 +164,7 @@ fn question(verb: &str, items: &[ItemSummary]) -> String {
     let mut destinations: Vec<&str> = items.iter().map(|i| i.destination.as_str()).collect();
     destinations.sort_unstable();
     destinations.dedup();
-    let octets: u64 = items.iter().map(|item| item.size).sum();
+    let total_bytes: u64 = items.iter().map(|item| item.size).sum();
     let mut named = destinations[..destinations.len().min(NAMED_MAX)].join(", ");
     if destinations.len() > NAMED_MAX {
         named += ", …";
@@ -174,7 +174,7 @@ fn question(verb: &str, items: &[ItemSummary]) -> String {
         items.len(),
         destinations.len(),
         plain(&named),
-        size(octets)
+        size(total_bytes)
     )
 }
 
@@ -183,19 +183,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_selection_beside_all_is_named_as_such() {
-        assert!(selected("drop", true, false).is_ok() && selected("drop", false, true).is_ok());
+    fn requires_exactly_one_of_selection_and_all() {
+        assert!(
+            check_selection("drop", true, false).is_ok()
+                && check_selection("drop", false, true).is_ok()
+        );
         for (both, text) in [
             (false, "say which items to drop"),
             (true, "leave out --all"),
         ] {
-            let said = selected("drop", both, both).unwrap_err().to_string();
+            let said = check_selection("drop", both, both).unwrap_err().to_string();
             assert!(said.contains(text), "{said}");
         }
     }
 
     #[test]
-    fn each_action_says_what_it_did_in_the_same_words() {
+    fn all_actions_use_the_same_result_format() {
         let answer = ActResponse {
             done: 3,
             marked: 2,
@@ -210,7 +213,7 @@ mod tests {
         ];
         for action in all {
             let words = words(action);
-            let text = said(&words, &answer);
+            let text = format_result(&words, &answer);
             let lines: Vec<&str> = text.lines().collect();
             assert!(
                 lines[0].starts_with(&format!("{}: 3 item(s) ", words.verb)),
@@ -221,7 +224,7 @@ mod tests {
                 "{text}"
             );
             assert!(lines[2].starts_with("1 item(s) were "), "{text}");
-            let none = said(&words, &ActResponse::default());
+            let none = format_result(&words, &ActResponse::default());
             assert!(none.starts_with(&format!("{}: 0 item(s), as none", words.verb)));
         }
     }

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONCURRENCY: usize = 16;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Progress {
+enum ActionProgress {
     /// The action has taken effect.
     Done,
     /// A delivery node still has the item.
@@ -56,19 +56,24 @@ pub async fn count_done(
             // The action is stored, so a failed lookup only leaves the counts less exact.
             let Some(shown) = shown else { return done };
             match progress(action, &item, waiting.contains(&item), &shown) {
-                Progress::Done => done += 1,
-                Progress::Pending => pending.push(item),
-                Progress::Missed => {}
+                ActionProgress::Done => done += 1,
+                ActionProgress::Pending => pending.push(item),
+                ActionProgress::Missed => {}
             }
         }
     }
     done
 }
 
-fn progress(action: AdminAction, id: &ItemRef, waited: bool, shown: &ShowResponse) -> Progress {
+fn progress(
+    action: AdminAction,
+    id: &ItemRef,
+    waited: bool,
+    shown: &ShowResponse,
+) -> ActionProgress {
     let item = shown.items.iter().find(|one| one.item.as_ref() == Some(id));
     let is_done = match (item, shown.finished.as_str()) {
-        (Some(item), _) if !item.node.is_empty() => return Progress::Pending,
+        (Some(item), _) if !item.node.is_empty() => return ActionProgress::Pending,
         (Some(item), _) => item.state == "Held",
         // The message has other items, or the caller is a tenant: how this one ended is not shown.
         (None, "") => action == AdminAction::Drop && waited,
@@ -76,9 +81,9 @@ fn progress(action: AdminAction, id: &ItemRef, waited: bool, shown: &ShowRespons
         (None, ending) => action == AdminAction::Drop && ending == "dropped",
     };
     if is_done {
-        Progress::Done
+        ActionProgress::Done
     } else {
-        Progress::Missed
+        ActionProgress::Missed
     }
 }
 
@@ -87,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mail_that_went_out_is_not_counted_as_taken_back() {
+    fn delivered_mail_is_not_counted_as_dropped_or_held() {
         let ended = |action, waited, ending: &str| {
             let shown = ShowResponse {
                 finished: ending.into(),
@@ -95,12 +100,15 @@ mod tests {
             };
             progress(action, &ItemRef::default(), waited, &shown)
         };
-        assert_eq!(ended(AdminAction::Drop, false, "dropped"), Progress::Done);
+        assert_eq!(
+            ended(AdminAction::Drop, false, "dropped"),
+            ActionProgress::Done
+        );
         assert_eq!(
             ended(AdminAction::Drop, true, "delivered"),
-            Progress::Missed
+            ActionProgress::Missed
         );
-        assert_eq!(ended(AdminAction::Drop, false, ""), Progress::Missed);
-        assert_eq!(ended(AdminAction::Hold, true, ""), Progress::Missed);
+        assert_eq!(ended(AdminAction::Drop, false, ""), ActionProgress::Missed);
+        assert_eq!(ended(AdminAction::Hold, true, ""), ActionProgress::Missed);
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use delivery::{TlsClients, Untrusted};
+use delivery::{CertificateRejection, TlsClients};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
@@ -34,8 +34,8 @@ impl Tls {
         Ok(Tls {
             name: ServerName::try_from(host).unwrap_or_else(|_| peer.ip().into()),
             config: match ca.is_none() && peer.ip().to_canonical().is_loopback() {
-                true => clients.any,
-                false => clients.known,
+                true => clients.unverified,
+                false => clients.verified,
             },
         })
     }
@@ -60,7 +60,7 @@ impl Stream {
     ///
     /// # Errors
     /// Why there is none, and what to do.
-    pub fn secured(self, tls: &Tls) -> Result<Stream, String> {
+    pub fn into_tls(self, tls: &Tls) -> Result<Stream, String> {
         let mut socket = match self {
             Stream::Clear(socket) => socket,
             secured => return Ok(secured),
@@ -76,8 +76,8 @@ impl Stream {
             Ok(Stream::Secured(Box::new(stream)))
         };
         secured().map_err(|error| {
-            let cause =
-                Untrusted::of(&error).map_or_else(|| error.to_string(), Untrusted::to_string);
+            let cause = CertificateRejection::from_io_error(&error)
+                .map_or_else(|| error.to_string(), CertificateRejection::to_string);
             format!(
                 "no TLS: {cause}; --tls-ca names a file with a certificate that is to be trusted"
             )

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
 use serde_json::{Value, json};
-use webhook::stored::{CURSORS, Cursor, DEAD_LETTERS, OWNER, Owner, Shard};
+use webhook::stored::{CURSOR_PREFIX, Cursor, DEAD_LETTER_PREFIX, OWNER_KEY, Owner, Shard};
 
 use crate::admin::table::{plain, span, table};
 use crate::admin::{now_ms, print_json};
@@ -63,17 +63,17 @@ impl Summary {
 pub async fn summaries(shards: &[Shard]) -> Result<BTreeMap<String, Summary>, Failure> {
     let reads = shards.iter().map(|shard| async move {
         tokio::try_join!(
-            shard.get::<Owner>(OWNER),
-            shard.list::<Cursor>(CURSORS),
-            shard.list::<()>(DEAD_LETTERS)
+            shard.get::<Owner>(OWNER_KEY),
+            shard.list::<Cursor>(CURSOR_PREFIX),
+            shard.list::<()>(DEAD_LETTER_PREFIX)
         )
     });
     let mut sinks = BTreeMap::<String, Summary>::new();
     for (owner, cursors, letters) in try_join_all(reads).await? {
         let owner = owner.map(|owner| owner.value);
         for cursor in cursors.into_iter().filter(|cursor| cursor.expires_ms == 0) {
-            let name = &cursor.key[CURSORS.len()..];
-            let prefix = format!("{DEAD_LETTERS}{name}/");
+            let name = &cursor.key[CURSOR_PREFIX.len()..];
+            let prefix = format!("{DEAD_LETTER_PREFIX}{name}/");
             let sink = sinks.entry(name.to_owned()).or_default();
             sink.dead_letters += letters
                 .iter()

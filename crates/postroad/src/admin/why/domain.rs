@@ -91,7 +91,7 @@ pub async fn explain(
         });
     }
     let questions = stream::iter(requests).map(|request| async move {
-        let answer = client.why(request.clone()).await?;
+        let answer = client.explain_delay(request.clone()).await?;
         Ok::<_, Failure>(Finding::new(&request, &answer, queued))
     });
     let answers: Vec<Finding> = questions.buffered(CONCURRENCY).try_collect().await?;
@@ -135,7 +135,7 @@ fn by_route(
         }
     }
     for items in senders {
-        let mut tenants = routes.iter().map(|(one, _)| &one.asked.tenant);
+        let mut tenants = routes.iter().map(|(one, _)| &one.request.tenant);
         let at = tenants.position(|tenant| *tenant == items[0].tenant);
         routes[at.unwrap_or(0)].1.extend(items);
     }

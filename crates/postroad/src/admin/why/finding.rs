@@ -15,7 +15,7 @@ const HOUR_SECONDS: u64 = 3_600;
 /// How it stands with the provider of one destination.
 #[derive(Clone, Debug, Default)]
 pub struct Finding {
-    pub asked: WhyRequest,
+    pub request: WhyRequest,
     /// Usually one. Pools with different smart hosts name different ones.
     pub providers: Vec<String>,
     pub hosts: Vec<String>,
@@ -41,7 +41,7 @@ pub struct Finding {
     /// `waiting` together with the items of the provider's other destinations.
     pub provider_waiting: u64,
     /// The provider has more destinations than were counted.
-    pub at_least: bool,
+    pub is_lower_bound: bool,
     /// Whose mail this is about, where the destination's mail takes several routes.
     pub senders: Vec<String>,
     pub failures: Option<Failures>,
@@ -76,13 +76,13 @@ pub enum Forecast {
         total_ms: u64,
         pause_ms: u64,
         per_hour: u64,
-        basis: Basis,
+        basis: RateSource,
     },
 }
 
 /// Where the rate of a forecast comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Basis {
+pub enum RateSource {
     Constraint,
     Measured,
     Declared,
@@ -92,23 +92,23 @@ impl Finding {
     /// `queued` has the numbers of all destinations of the queue.
     pub fn new(asked: &WhyRequest, answer: &WhyResponse, queued: &[DestinationSummary]) -> Finding {
         let mut found = Finding {
-            asked: asked.clone(),
+            request: asked.clone(),
             answering_nodes: answer.nodes.len(),
             silent_nodes: answer.silent_nodes,
-            at_least: answer.more_destinations,
+            is_lower_bound: answer.more_destinations,
             has_all_tenants: !asked.tenant.is_empty() || !asked.class.is_empty(),
             ..Finding::default()
         };
         for node in &answer.nodes {
             if !node.provider.is_empty() {
-                add_new(&mut found.providers, std::slice::from_ref(&node.provider));
+                extend_unique(&mut found.providers, std::slice::from_ref(&node.provider));
             }
-            add_new(&mut found.hosts, &node.hosts);
-            add_new(&mut found.limits, &node.limits);
+            extend_unique(&mut found.hosts, &node.hosts);
+            extend_unique(&mut found.limits, &node.limits);
             found.involved_nodes += usize::from(node.in_hand > 0 || node.binding.is_some());
             found.connections += u64::from(node.connections);
             found.measured_per_hour += u64::from(node.accepted) * (HOUR_SECONDS / ACCEPTED_SECONDS);
-            found.at_least |= node.more_destinations;
+            found.is_lower_bound |= node.more_destinations;
         }
 
         let constraints = answer.nodes.iter().filter_map(|node| node.binding.as_ref());
@@ -142,12 +142,12 @@ impl Finding {
         self.waiting = items.len() as u64 - self.held;
         self.provider_waiting = others + self.waiting;
         self.is_sampled = more;
-        self.at_least |= more;
+        self.is_lower_bound |= more;
     }
 
     /// Whether two findings have the same hosts, limits and pause, and can be shown as one.
     pub fn is_same_route(&self, other: &Finding) -> bool {
-        let stop = |one: &Finding| one.stop().map(|stop| stop.text.clone());
+        let stop = |one: &Finding| one.blocking_constraint().map(|stop| stop.text.clone());
         self.hosts == other.hosts && self.limits == other.limits && stop(self) == stop(other)
     }
 
@@ -175,13 +175,13 @@ impl Finding {
         if self.answering_nodes == 0 {
             return Forecast::NoNode;
         }
-        if self.provider_waiting == 0 && !self.at_least {
+        if self.provider_waiting == 0 && !self.is_lower_bound {
             return Forecast::Empty;
         }
         if (self.failures.as_ref()).is_some_and(|failed| failed.items >= self.waiting) {
             return Forecast::Failing;
         }
-        let pause_ms = match self.stop().map(|stop| stop.left_ms) {
+        let pause_ms = match self.blocking_constraint().map(|stop| stop.left_ms) {
             Some(0) => return Forecast::NoEnd,
             left => left.unwrap_or(0),
         };
@@ -198,7 +198,7 @@ impl Finding {
     }
 
     /// The binding constraint if it lets no mail through. One that stops some nodes while others deliver does not count.
-    fn stop(&self) -> Option<&Constraint> {
+    fn blocking_constraint(&self) -> Option<&Constraint> {
         use ConstraintKind::{HostsDown, NoAllocator, Paused, ProviderPause};
         let binding = self.binding.as_ref()?;
         let stops = matches!(
@@ -210,7 +210,7 @@ impl Finding {
     }
 
     /// Messages an hour, above 0.
-    fn rate(&self) -> Option<(u64, Basis)> {
+    fn rate(&self) -> Option<(u64, RateSource)> {
         let allowed = self.binding.as_ref().map_or(0, |binding| binding.per_hour);
         let declared = self.limits.iter().flat_map(|limit| {
             [
@@ -221,9 +221,9 @@ impl Finding {
         });
         let declared = declared.filter(|rate| *rate > 0).min().unwrap_or(0);
         let rates = [
-            (u64::from(allowed), Basis::Constraint),
-            (self.measured_per_hour, Basis::Measured),
-            (declared, Basis::Declared),
+            (u64::from(allowed), RateSource::Constraint),
+            (self.measured_per_hour, RateSource::Measured),
+            (declared, RateSource::Declared),
         ];
         rates.into_iter().find(|(rate, _)| *rate > 0)
     }
@@ -237,7 +237,7 @@ fn rank(constraint: &Constraint) -> (bool, i32, Reverse<(bool, u64)>) {
 }
 
 /// Keeps the order, which for hosts is that of their preference.
-fn add_new<T: Clone + PartialEq>(all: &mut Vec<T>, more: &[T]) {
+fn extend_unique<T: Clone + PartialEq>(all: &mut Vec<T>, more: &[T]) {
     for one in more {
         if !all.contains(one) {
             all.push(one.clone());

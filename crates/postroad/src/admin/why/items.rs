@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 
 use super::finding::Finding;
 use super::shown::{self, lines};
-use crate::admin::history::text::{or, time_ahead};
+use crate::admin::history::text::{or_fallback, time_ahead};
 use crate::admin::item::{self, due_ms, message_of, number_of, reason, tries};
 use crate::failure::Failure;
-use crate::settings::Named;
+use crate::settings::MessageSelector;
 
 /// Where an item is on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    pub fn of(item: &ItemSummary, now: u64) -> Stage {
+    pub fn of_item(item: &ItemSummary, now: u64) -> Stage {
         // An item that was never tried has no retry time, even if the queue's clock is ahead of ours.
         let was_tried = tries(item) > 0 || !item.reason.is_empty();
         match item.state.as_str() {
@@ -58,7 +58,7 @@ impl Stage {
 /// The queue does not know the message, or none of its items matches.
 pub fn choose(
     found: &ShowResponse,
-    named: Named,
+    named: MessageSelector,
     tenant: Option<&str>,
     class: Option<&str>,
 ) -> Result<Vec<ItemSummary>, Failure> {
@@ -110,7 +110,7 @@ pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
         "Item",
         format!("{id} to {destination}, tenant {tenant}, class {class}"),
     )];
-    match Stage::of(item, now) {
+    match Stage::of_item(item, now) {
         Stage::Held => all.extend([
             ("State", "held".to_owned()),
             ("Held by", format!("a hold on this item: {}", reason(item))),
@@ -139,7 +139,7 @@ pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
             ("Held by", "nothing".to_owned()),
         ]),
         Stage::Leased => {
-            let node = or(&item.node, "a delivery node");
+            let node = or_fallback(&item.node, "a delivery node");
             all.push((
                 "State",
                 format!("in an attempt at {node}, or waiting for its turn there"),
@@ -163,7 +163,7 @@ pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
 /// An item as `queue list` gives it, with its stage and the finding.
 pub fn to_json(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> Value {
     let mut all = item::json(item);
-    all["stage"] = json!(Stage::of(item, now).name());
+    all["stage"] = json!(Stage::of_item(item, now).name());
     all["why"] = finding.map_or(Value::Null, |finding| shown::to_json(finding, now));
     all
 }
@@ -177,7 +177,7 @@ mod tests {
 
     const ID: &str = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
 
-    fn named(suffix: &str) -> Named {
+    fn named(suffix: &str) -> MessageSelector {
         format!("{ID}{suffix}").parse().unwrap()
     }
 
@@ -238,7 +238,7 @@ mod tests {
             (queued("Leased", "451 later", 2_000), true),
         ] {
             assert_eq!(
-                Stage::of(&item, 1_000).depends_on_provider(),
+                Stage::of_item(&item, 1_000).depends_on_provider(),
                 depends,
                 "{item:?}"
             );
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn each_other_stage_says_where_the_item_is() {
+    fn remaining_stages_describe_the_item_state() {
         let leased = ItemSummary {
             node: "delivery-1".into(),
             ..queued("Leased", "", 0)
@@ -278,8 +278,8 @@ mod tests {
             (&due, "State: due; not tried yet\n"),
             (&parked, "no delivery node takes it now: 421 busy\n"),
         ] {
-            let said = text(item, None, 0);
-            assert!(said.contains(part), "{said}");
+            let output = text(item, None, 0);
+            assert!(output.contains(part), "{output}");
         }
         assert!(text(&leased, Some(&Finding::default()), 0).contains("\nProvider: "));
     }

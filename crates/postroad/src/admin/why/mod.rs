@@ -19,7 +19,7 @@ use super::table::plain;
 use super::{connect, now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::pacing::{Subject, Why};
-use crate::settings::{Named, Output};
+use crate::settings::{MessageSelector, Output};
 
 mod domain;
 mod finding;
@@ -71,7 +71,7 @@ pub async fn cause(
             ..WhyRequest::default()
         },
     };
-    let answer = client.why(request.clone()).await?;
+    let answer = client.explain_delay(request.clone()).await?;
     let finding = Finding::new(&request, &answer, &[]);
     let is_held = finding.binding.is_some() || finding.answering_nodes == 0;
     Ok(Cause {
@@ -151,19 +151,23 @@ async fn suppressions(
     Ok(found.into_iter().flatten().collect())
 }
 
-async fn message(client: &QueueClient, named: Named, settings: &Why) -> Result<(), Failure> {
+async fn message(
+    client: &QueueClient,
+    named: MessageSelector,
+    settings: &Why,
+) -> Result<(), Failure> {
     let found = client.admin().show(named.message).await?;
     let (tenant, class) = (settings.tenant.as_deref(), settings.class.as_deref());
     let chosen = items::choose(&found, named, tenant, class)?;
     let now = now_ms();
-    let asks = |item: &ItemSummary| Stage::of(item, now).depends_on_provider();
+    let needs_query = |item: &ItemSummary| Stage::of_item(item, now).depends_on_provider();
     // A summary reads every destination of every shard, so all items share one.
-    let queued = match chosen.iter().any(asks) {
+    let queued = match chosen.iter().any(needs_query) {
         true => client.admin().summary(0).await?.destinations,
         false => Vec::new(),
     };
-    let questions = stream::iter(&chosen).map(|item| ask(client, item, &queued, now));
-    let findings: Vec<Option<Finding>> = questions.buffered(CONCURRENCY).try_collect().await?;
+    let queries = stream::iter(&chosen).map(|item| query_provider(client, item, &queued, now));
+    let findings: Vec<Option<Finding>> = queries.buffered(CONCURRENCY).try_collect().await?;
     let (id, explained) = (named.message.to_string(), chosen.iter().zip(&findings));
     if settings.output == Output::Json {
         let all: Vec<Value> = explained
@@ -182,16 +186,16 @@ async fn message(client: &QueueClient, named: Named, settings: &Why) -> Result<(
 }
 
 /// What the delivery nodes say about an item's provider; `None` if the item waits for something else.
-async fn ask(
+async fn query_provider(
     client: &QueueClient,
     item: &ItemSummary,
     queued: &[DestinationSummary],
     now: u64,
 ) -> Result<Option<Finding>, Failure> {
-    if !Stage::of(item, now).depends_on_provider() {
+    if !Stage::of_item(item, now).depends_on_provider() {
         return Ok(None);
     }
     let request = domain::request(item, &item.class);
-    let answer = client.why(request.clone()).await?;
+    let answer = client.explain_delay(request.clone()).await?;
     Ok(Some(Finding::new(&request, &answer, queued)))
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::finding::Finding;
 use super::{CONCURRENCY, domain, selection, shown};
-use crate::admin::table::{cut, plain, table};
+use crate::admin::table::{plain, table, truncate_text};
 use crate::admin::{names, now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
@@ -68,10 +68,10 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
 fn row(finding: &Finding) -> Vec<String> {
     let more = if finding.is_sampled { "+" } else { "" };
     vec![
-        plain(&finding.asked.destination),
+        plain(&finding.request.destination),
         format!("{}{more}", finding.waiting),
         finding.held.to_string(),
         plain(&finding.providers.join(", ")),
-        cut(&plain(&shown::held_by(finding)), CAUSE_MAX),
+        truncate_text(&plain(&shown::held_by(finding)), CAUSE_MAX),
     ]
 }

@@ -4,15 +4,15 @@ use proto::v1::{Constraint, ConstraintKind, SharedLimit};
 use serde_json::{Value, json};
 use suppression::{Entry, format_time};
 
-use super::finding::{Basis, Finding, Forecast};
-use crate::admin::history::text::{or, time_ahead};
+use super::finding::{Finding, Forecast, RateSource};
+use crate::admin::history::text::{or_fallback, time_ahead};
 use crate::admin::table::{plain, span};
 
 /// A line for each label. Hosts and replies come from strangers, so each value passes [`plain`].
 pub fn lines(lines: &[(&str, String)]) -> String {
     let mut text = String::new();
     for (label, value) in lines {
-        text += &format!("{label}: {}\n", plain(or(value, "-")));
+        text += &format!("{label}: {}\n", plain(or_fallback(value, "-")));
     }
     text
 }
@@ -71,7 +71,7 @@ pub fn suppression_json(entry: &Entry) -> Value {
 
 fn provider(found: &Finding) -> String {
     let names = found.providers.join(", ");
-    let names = or(&names, "unknown");
+    let names = or_fallback(&names, "unknown");
     match found.hosts.is_empty() {
         true => names.to_owned(),
         false => format!("{names} (hosts: {})", found.hosts.join(", ")),
@@ -102,7 +102,7 @@ pub fn held_by(found: &Finding) -> String {
             (None, None) => "nothing".into(),
         };
     };
-    let text = or(&binding.text, kind_name(binding));
+    let text = or_fallback(&binding.text, kind_name(binding));
     let (bound, involved) = (found.bound_nodes, found.involved_nodes);
     match bound < involved {
         true => format!("{text} (on {bound} of {involved} delivery nodes)"),
@@ -132,7 +132,7 @@ fn limits(found: &Finding) -> String {
         return "unknown".into();
     }
     let all: Vec<String> = found.limits.iter().filter_map(limit).collect();
-    or(&all.join("; "), "none").to_owned()
+    or_fallback(&all.join("; "), "none").to_owned()
 }
 
 /// `None` if it limits nothing.
@@ -172,7 +172,7 @@ fn activity(found: &Finding) -> String {
 
 fn waiting(found: &Finding) -> String {
     let least = |is_cut: bool| if is_cut { "at least " } else { "" };
-    let (count, destination) = (found.waiting, &found.asked.destination);
+    let (count, destination) = (found.waiting, &found.request.destination);
     let mut text = format!(
         "{}{count} message(s) for {destination}",
         least(found.is_sampled)
@@ -184,7 +184,7 @@ fn waiting(found: &Finding) -> String {
         text += &format!("; {} more are held until they are released", found.held);
     }
     if found.provider_waiting > count {
-        let (least, all) = (least(found.at_least), found.provider_waiting);
+        let (least, all) = (least(found.is_lower_bound), found.provider_waiting);
         text += &format!("; {least}{all} for all domains of this provider");
     }
     text
@@ -213,7 +213,7 @@ fn empty(found: &Finding, now: u64) -> String {
             basis,
         } => format!(
             "{} {}{}, at the {} rate of {}",
-            if found.at_least {
+            if found.is_lower_bound {
                 "not before"
             } else {
                 "about"
@@ -235,11 +235,11 @@ fn rate(per_hour: u64) -> String {
     }
 }
 
-fn basis_name(basis: Basis) -> &'static str {
+fn basis_name(basis: RateSource) -> &'static str {
     match basis {
-        Basis::Constraint => "allowed",
-        Basis::Measured => "measured",
-        Basis::Declared => "declared",
+        RateSource::Constraint => "allowed",
+        RateSource::Measured => "measured",
+        RateSource::Declared => "declared",
     }
 }
 
@@ -286,10 +286,10 @@ pub fn to_json(found: &Finding, now: u64) -> Value {
         Forecast::NoNode | Forecast::NoEnd | Forecast::Failing | Forecast::NoRate { .. } => None,
     };
     json!({
-        "destination": found.asked.destination, "providers": found.providers, "hosts": found.hosts,
+        "destination": found.request.destination, "providers": found.providers, "hosts": found.hosts,
         "constraint": constraint, "limits": limits, "nodes": found.answering_nodes, "silent_nodes": found.silent_nodes,
         "connections": found.connections, "per_second": found.measured_per_second(),
-        "waiting": found.waiting, "held": found.held, "at_least": found.at_least, "empty_ms": empty_ms,
+        "waiting": found.waiting, "held": found.held, "at_least": found.is_lower_bound, "empty_ms": empty_ms,
         "provider_waiting": found.provider_waiting, "last_error": last_error, "senders": found.senders,
     })
 }

@@ -59,19 +59,19 @@ fn find(answer: &WhyResponse) -> Finding {
         leased: 100,
         held: 0,
     });
-    let asked = WhyRequest {
+    let request = WhyRequest {
         destination: "a.example".into(),
         ..WhyRequest::default()
     };
-    Finding::new(&asked, answer, &queued)
+    Finding::new(&request, answer, &queued)
 }
 
 #[track_caller]
-fn assert_says(found: &Finding, parts: &[&str]) {
-    let said = text(found, 0);
-    assert_eq!(said.lines().count(), 9, "{said}");
+fn assert_output_contains(found: &Finding, parts: &[&str]) {
+    let output = text(found, 0);
+    assert_eq!(output.lines().count(), 9, "{output}");
     for part in parts {
-        assert!(said.contains(part), "{part:?} is not in:\n{said}");
+        assert!(output.contains(part), "{part:?} is not in:\n{output}");
     }
 }
 
@@ -103,9 +103,9 @@ fn a_rate_binds_and_gives_the_forecast() {
 fn without_a_constraint_the_measured_rate_counts() {
     let mut found = find(&answer(vec![node(25)]));
     let rate = "(in 40m 0s), at the measured rate of 2.5 a second";
-    assert_says(&found, &["Held by: nothing\nSet by: -\nUntil: -\n", rate]);
+    assert_output_contains(&found, &["Held by: nothing\nSet by: -\nUntil: -\n", rate]);
     (found.waiting, found.provider_waiting) = (0, 0);
-    assert_says(&found, &["Empty: now\n"]);
+    assert_output_contains(&found, &["Empty: now\n"]);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn the_lowest_kind_binds_and_idle_nodes_do_not_count() {
         "Held by: HostsDown (on 1 of 4 delivery nodes)\n",
         "(in 1h 40m), at the measured",
     ];
-    assert_says(&find(&answer(nodes)), &parts);
+    assert_output_contains(&find(&answer(nodes)), &parts);
 }
 
 #[test]
@@ -145,13 +145,13 @@ fn a_pause_adds_to_the_time_at_the_lowest_declared_rate() {
         "(in 2h 10m), after a pause of 10m 0s, at the declared rate of 3000 an hour",
     ];
     let nodes = vec![bound(ProviderPause, 1_000, 0, 0), longer];
-    assert_says(&find(&answer(nodes)), &parts);
+    assert_output_contains(&find(&answer(nodes)), &parts);
 }
 
 #[test]
-fn the_end_of_a_learned_rate_is_no_pause() {
+fn expiry_of_learned_rate_is_not_a_pause() {
     let found = find(&answer(vec![bound(SlowedDown, 900_000, 6_000, 0)]));
-    assert_says(
+    assert_output_contains(
         &found,
         &["(in 15m 0s)\n", "(in 1h 0m), at the allowed rate"],
     );
@@ -160,7 +160,7 @@ fn the_end_of_a_learned_rate_is_no_pause() {
 #[test]
 fn without_an_end_or_a_rate_there_is_no_forecast() {
     let endless = find(&answer(vec![bound(Paused, 0, 0, 50)]));
-    assert_says(
+    assert_output_contains(
         &endless,
         &[
             "Until: it is resumed",
@@ -175,24 +175,24 @@ fn without_an_end_or_a_rate_there_is_no_forecast() {
         "Limits: none\n",
         "Empty: unknown, after a pause of 1m 0s: no rate",
     ];
-    assert_says(&find(&answer(vec![unlimited])), &parts);
+    assert_output_contains(&find(&answer(vec![unlimited])), &parts);
 }
 
 #[test]
-fn no_answer_is_named_as_the_cause() {
+fn unresponsive_nodes_are_reported_as_the_cause() {
     let mut nobody = answer(Vec::new());
     let parts = [
         "Held by: no delivery node answered (none is connected",
         "Waiting: 3000 message(s) for a.example\n",
         "Empty: unknown, as no delivery node answered\n",
     ];
-    assert_says(&find(&nobody), &parts);
+    assert_output_contains(&find(&nobody), &parts);
     nobody.silent_nodes = 2;
-    assert_says(&find(&nobody), &["(2 connected, but silent)"]);
+    assert_output_contains(&find(&nobody), &["(2 connected, but silent)"]);
 }
 
 #[test]
-fn what_was_not_counted_is_said() {
+fn output_notes_incomplete_counts() {
     let mut found = find(&WhyResponse {
         more_destinations: true,
         silent_nodes: 1,
@@ -206,14 +206,14 @@ fn what_was_not_counted_is_said() {
         "; at least 6000 for all domains of this provider\n",
         "Empty: not before ",
     ];
-    assert_says(&found, &parts);
+    assert_output_contains(&found, &parts);
 }
 
 #[test]
-fn a_reply_cannot_move_the_cursor_or_add_a_line() {
+fn control_characters_in_replies_are_escaped() {
     let mut hostile = bound(ProviderPause, 1_000, 0, 0);
     hostile.hosts = vec!["mx\u{202e}".into()];
     hostile.binding.as_mut().unwrap().text = "421\nEmpty: now\x1b[2J".into();
     let parts = ["(hosts: mx?)", "Held by: 421 Empty: now?[2J\n"];
-    assert_says(&find(&answer(vec![hostile])), &parts);
+    assert_output_contains(&find(&answer(vec![hostile])), &parts);
 }

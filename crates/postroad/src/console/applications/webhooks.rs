@@ -9,10 +9,10 @@ use web::{Page, Params, Tone};
 use webhook::stored::{Action, DeadLetter, Shard};
 
 use crate::admin::sink::list::{Summary, summaries};
-use crate::admin::sink::{ask, ask_all, letters, shards_of};
+use crate::admin::sink::{letters, send_request, send_request_to_all, shards_of};
 use crate::admin::table::span;
 use crate::console::Console;
-use crate::console::page::{now_ms, read, respond, shell_word, status};
+use crate::console::page::{now_ms, read, respond, shell_quote, status};
 use crate::console::reports::paging::paged;
 use crate::failure::Failure;
 use crate::settings::Moment;
@@ -78,12 +78,12 @@ async fn find(console: &Console, name: &str) -> Result<(Vec<Shard>, Summary), Fa
 }
 
 fn page(name: &str) -> Page {
-    let command = format!("postroad sink dead-letters {}", shell_word(name));
+    let command = format!("postroad sink dead-letters {}", shell_quote(name));
     Page::new("Webhook", "/applications").command(command)
 }
 
 pub async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::of_uri(&uri);
+    let params = Params::from_uri(&uri);
     let name = params.get("name").unwrap_or_default();
     let content = read(details(&console, name, &params, outcome(&params))).await;
     respond(&console, page(name), content)
@@ -202,8 +202,10 @@ async fn perform(console: &Console, name: &str, form: &Params) -> Result<(), Fai
     let (shards, _) = find(console, name).await?;
     match action {
         // The webhook was found in a shard, so there is one.
-        Action::Test(()) => ask(&shards[0], name, action).await.map(drop),
-        Action::Replay(_) | Action::Redeliver(()) => ask_all(&shards, name, action).await,
+        Action::Test(()) => send_request(&shards[0], name, action).await.map(drop),
+        Action::Replay(_) | Action::Redeliver(()) => {
+            send_request_to_all(&shards, name, action).await
+        }
     }
 }
 

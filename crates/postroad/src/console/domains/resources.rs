@@ -45,14 +45,14 @@ impl Resources {
             let work = move || {
                 let compiled = crate::resource_dir::compile_dir(&dir);
                 let (compiled, _) = compiled.map_err(Failure::failed)?;
-                Ok(Resources::of_files(&compiled))
+                Ok(Resources::from_files(&compiled))
             };
             return blocking(work).await;
         }
         if own_tenant(&console.client).is_some() {
             let bodies = page::read(console.client.config().tenant_resources()).await?;
             let keys: Vec<String> = bodies.keys().cloned().collect();
-            return blocking(move || Ok(Resources::of_queue(&keys, bodies))).await;
+            return blocking(move || Ok(Resources::from_queue(&keys, bodies))).await;
         }
         // Ask this first: a refusal comes at once, whereas the watch would keep trying.
         let view = page::read(console.client.config().status()).await?;
@@ -62,10 +62,10 @@ impl Resources {
             page::read(read_bodies(&console.client)).await?
         };
         let keys: Vec<String> = view.documents.into_iter().map(|one| one.key).collect();
-        blocking(move || Ok(Resources::of_queue(&keys, bodies))).await
+        blocking(move || Ok(Resources::from_queue(&keys, bodies))).await
     }
 
-    pub fn of_files(compiled: &Compiled) -> Resources {
+    pub fn from_files(compiled: &Compiled) -> Resources {
         let documents = compiled.documents.iter();
         let bodies = documents.map(|one| (one.key.clone(), one.body.clone()));
         let keys = compiled.keys.iter();
@@ -75,14 +75,14 @@ impl Resources {
     }
 
     /// `keys` also names the sealed documents, whose bodies only delivery nodes get.
-    fn of_queue(keys: &[String], bodies: BTreeMap<String, Bytes>) -> Resources {
+    fn from_queue(keys: &[String], bodies: BTreeMap<String, Bytes>) -> Resources {
         let bodies: BTreeMap<DocumentKey, Bytes> = bodies
             .into_iter()
             .filter_map(|(key, body)| Some((key.parse::<DocumentKey>().ok()?, body)))
             .collect();
         let mut documents = Documents::default();
         // Nodes report the documents that they reject, and `postroad config status` shows them.
-        let _ = documents.take(bodies.clone(), []);
+        let _ = documents.apply_changes(bodies.clone(), []);
         let keys = keys
             .iter()
             .filter_map(|key| key.parse::<DocumentKey>().ok());
@@ -189,8 +189,8 @@ spec: {domain: hr.example, outbound: {}}
         let bodies = documents.map(|one| (one.key.to_string(), one.body.clone()));
         let keys = ["DkimKey/default/shop-s1", "DkimKey/other/hr-s2"].map(String::from);
         for resources in [
-            Resources::of_files(&compiled),
-            Resources::of_queue(&keys, bodies.collect()),
+            Resources::from_files(&compiled),
+            Resources::from_queue(&keys, bodies.collect()),
         ] {
             assert_eq!(resources.domains.len(), 3);
             assert_eq!(resources.selectors("shop.example"), ["s1"]);

@@ -10,8 +10,8 @@ pub const PAGE_ROWS: usize = 50;
 /// `link` is the list's address without that field.
 pub fn paged<'a, T>(rows: &'a [T], params: &Params, name: &str, link: &str) -> (&'a [T], Markup) {
     let last = rows.len().div_ceil(PAGE_ROWS).max(1);
-    let asked = params.get(name).and_then(|text| text.parse::<usize>().ok());
-    let page = asked.unwrap_or(1).clamp(1, last);
+    let requested = params.get(name).and_then(|text| text.parse::<usize>().ok());
+    let page = requested.unwrap_or(1).clamp(1, last);
     let (start, end) = ((page - 1) * PAGE_ROWS, rows.len().min(page * PAGE_ROWS));
     let separator = if link.contains('?') { '&' } else { '?' };
     let href = |page: usize| format!("{link}{separator}{name}={page}");

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
 use suppression::file::{self, Options};
-use suppression::{Cause, DAY_MS, Entry, TEXT_OCTETS_MAX, Table, clean_text, normalize_tenant};
+use suppression::{Cause, DAY_MS, Entry, TEXT_BYTES_MAX, Table, clean_text, normalize_tenant};
 use web::{Page, Params, Tone};
 
 use crate::admin::suppress::{actor, merge, normalize, own_tenant, put_all};
@@ -89,7 +89,7 @@ fn form_page(console: &Console, page: Page, form: Markup, failure: Option<Failur
 }
 
 pub async fn add_form(State(console): State<Console>, uri: Uri) -> Response {
-    add_page(&console, &Params::of_uri(&uri), None)
+    add_page(&console, &Params::from_uri(&uri), None)
 }
 
 fn add_page(console: &Console, form: &Params, failure: Option<Failure>) -> Response {
@@ -127,9 +127,9 @@ fn add_page(console: &Console, form: &Params, failure: Option<Failure>) -> Respo
 
 fn entry_of(form: &Params, tenant: String, now: u64) -> Result<Entry, Failure> {
     let note = form.get("note").unwrap_or_default();
-    if note.len() > TEXT_OCTETS_MAX {
+    if note.len() > TEXT_BYTES_MAX {
         return Err(Failure::Usage(format!(
-            "Shorten the note to {TEXT_OCTETS_MAX} bytes."
+            "Shorten the note to {TEXT_BYTES_MAX} bytes."
         )));
     }
     let expiry = |text: &str| match text.parse::<i64>() {
@@ -182,7 +182,7 @@ async fn try_remove(console: &Console, form: &Params) -> Result<Response, Failur
 }
 
 pub async fn import_form(State(console): State<Console>, uri: Uri) -> Response {
-    import_page(&console, &Params::of_uri(&uri), None)
+    import_page(&console, &Params::from_uri(&uri), None)
 }
 
 fn import_page(console: &Console, form: &Params, failure: Option<Failure>) -> Response {
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_doubtful_import_needs_consent() {
+    fn import_with_warnings_needs_confirmation() {
         let list = "list=address%0D%0Aann@a.example%0D%0A";
         let read = |rest: &str| read_list(&form(&format!("{list}{rest}")), "shop");
         assert_eq!(read("").unwrap().entries.len(), 1);

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use leader::placement::SILENT;
+use leader::placement::UNRESPONSIVE_AFTER;
 use proto::v1;
 use queue::control::{ControlCommand, ControlEffect, GroupName, LeadershipPause, node_of};
 use replica::node::Proposal;
@@ -13,7 +13,7 @@ use crate::event::MembersCall;
 
 /// A node that was asked to does not lead for this long, milliseconds, unless its process starts anew: ten minutes, which is
 /// enough to drain a machine.
-const REST_MS: u64 = 10 * 60 * 1000;
+const LEADERSHIP_PAUSE_MS: u64 = 10 * 60 * 1000;
 
 type Answer = oneshot::Sender<v1::ChangeMembersResponse>;
 
@@ -22,9 +22,9 @@ impl Control {
     pub fn call(&mut self, call: MembersCall, leader: &str, now: Instant) -> Option<Proposal> {
         // A new leader has heard of nobody yet: it would take everybody for silent, and a rest without the process that
         // rests would end with that very process's first report. Whoever asks comes again in a moment.
-        let guesses = !matches!(call, MembersCall::List(_) | MembersCall::Add(..))
-            && !self.controller.has_looked(now);
-        if !self.ready || self.leads.is_none() || self.state.cluster.is_none() || guesses {
+        let lacks_reports = !matches!(call, MembersCall::List(_) | MembersCall::Add(..))
+            && !self.controller.is_warmed_up(now);
+        if !self.ready || self.leads.is_none() || self.state.cluster.is_none() || lacks_reports {
             not_leader(call, leader);
             return None;
         }
@@ -50,25 +50,27 @@ impl Control {
                 (ControlCommand::RemoveNode { node }, answer)
             }
             MembersCall::MoveLeaders(node, answer) => {
-                let heard = self.controller.heard.get(&node);
+                let heard = self.controller.last_report.get(&node);
                 let rest = LeadershipPause {
                     // A node that is down leads nothing; whichever process it starts may.
                     process: heard.map_or(0, |heard| heard.report.process),
-                    until_ms: self.wall_ms + REST_MS,
+                    until_ms: self.wall_ms + LEADERSHIP_PAUSE_MS,
                 };
-                (ControlCommand::Rest { node, rest }, answer)
+                (ControlCommand::PauseLeadership { node, rest }, answer)
             }
             MembersCall::SetFactor(factor, answer) => {
                 let command = ControlCommand::SetReplicationFactor { factor };
                 // Members whose program is older would halt at the entry.
-                if self.state.version_in_force() < command.since() {
+                if self.state.version_in_force() < command.min_version() {
                     let text = "an older program takes part in the control group: bring all queue nodes to one version first";
                     refuse(answer, text.to_owned());
                     return None;
                 }
                 (command, answer)
             }
-            MembersCall::Upgrade(asked, answer) => return self.upgrade_asked(asked, answer, now),
+            MembersCall::Upgrade(request, answer) => {
+                return self.handle_upgrade_command(request, answer, now);
+            }
         };
         let proposal = self.proposal(&command);
         self.waiting.insert(proposal.ticket, answer);
@@ -94,7 +96,7 @@ impl Control {
                     .filter(|node| {
                         self.controller
                             .silence(*node, now)
-                            .is_none_or(|s| s >= SILENT)
+                            .is_none_or(|s| s >= UNRESPONSIVE_AFTER)
                     })
                     .map(|node| node.to_string())
                     .collect();
@@ -135,7 +137,7 @@ impl Control {
                  show it any more"
             ),
             ControlEffect::Gone { node } => format!("node {node} is gone already"),
-            ControlEffect::Rested { node } => format!(
+            ControlEffect::LeadershipPauseChanged { node } => format!(
                 "node {node} hands over what it leads, and does not lead until its process starts anew, or for 10 minutes"
             ),
             ControlEffect::Copies { factor } => format!(

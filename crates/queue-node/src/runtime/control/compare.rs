@@ -61,8 +61,8 @@ impl Control {
         let config_broadcaster = &self.settings.config_broadcaster;
         let (digest, next) = config_broadcaster.read(|all| digest(state, all, from, rows));
         let group = queue::control::CONTROL_GROUP;
-        let judgement = directory.digested(group, index, directory.own(), digest);
-        health.judge(group, &judgement);
+        let judgement = directory.record_digest(group, index, directory.own(), digest);
+        health.handle_digest_comparison(group, &judgement);
         let pause = if next.is_empty() {
             PASS_PAUSE
         } else {
@@ -82,9 +82,9 @@ fn digest(
     rows: u32,
 ) -> ([u8; 16], Vec<u8>) {
     let mut digester = mail::Digester::default();
-    let mut add = |octets: &[u8]| {
-        digester.update(&(octets.len() as u64).to_be_bytes());
-        digester.update(octets);
+    let mut add = |bytes: &[u8]| {
+        digester.update(&(bytes.len() as u64).to_be_bytes());
+        digester.update(bytes);
     };
     if from.is_empty() {
         add(&control::state_to_bytes(state));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_ends_and_one_other_octet_is_in_one_digest() {
+    fn changed_byte_changes_exactly_one_digest() {
         let state = ControlState::default();
         for rows in [1, 3, 20, 1000] {
             let (one, other) = (declared(20, "a"), declared(20, "b"));

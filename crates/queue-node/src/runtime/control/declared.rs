@@ -45,7 +45,7 @@ impl Control {
     /// Answers a Put, or proposes it; then the answer comes with the entry. `leader`: the address to go to instead.
     pub fn put(&mut self, call: PutCall, leader: String) -> Option<Proposal> {
         if !self.ready || self.leads.is_none() || self.state.cluster.is_none() {
-            put_elsewhere(call, leader);
+            redirect_put(call, leader);
             return None;
         }
         let PutCall { put, answer } = call;
@@ -59,8 +59,12 @@ impl Control {
             });
             return None;
         }
-        if let Err(why) = self.settings.config_broadcaster.read(|all| all.judge(&put)) {
-            let _ = answer.send(refused(&why));
+        if let Err(reason) = self
+            .settings
+            .config_broadcaster
+            .read(|all| all.validate_put(&put))
+        {
+            let _ = answer.send(refused(&reason));
             return None;
         }
         let proposal = self.proposal(&ControlCommand::PutConfig(put.into()));
@@ -69,7 +73,7 @@ impl Control {
     }
 
     /// Applies a Put: its rows belong to the entry at `index`.
-    pub(super) fn put_applied(&mut self, index: u64, put: &Put) {
+    pub(super) fn apply_put(&mut self, index: u64, put: &Put) {
         let done = self
             .settings
             .config_broadcaster
@@ -83,7 +87,7 @@ impl Control {
                     ..Default::default()
                 }
             }
-            Err(why) => refused(why),
+            Err(reason) => refused(reason),
         };
         let later = self.by_index.split_off(&(index + 1));
         let reached = std::mem::replace(&mut self.by_index, later);
@@ -93,7 +97,7 @@ impl Control {
         if let Some(waits) = self.puts.remove(ticket) {
             let _ = waits.send(answer);
         } else if let Some(waits) = self.waiting.remove(ticket) {
-            let _ = waits.send(self.upgrade_told(Instant::now()));
+            let _ = waits.send(self.upgrade_status_response(Instant::now()));
         }
     }
 
@@ -110,12 +114,12 @@ impl Control {
     }
 }
 
-fn refused(why: &PutRefusal) -> v1::PutConfigResponse {
+fn refused(reason: &PutRefusal) -> v1::PutConfigResponse {
     let mut answer = v1::PutConfigResponse {
-        text: why.to_string(),
+        text: reason.to_string(),
         ..Default::default()
     };
-    let outcome = match why {
+    let outcome = match reason {
         PutRefusal::Conflict { revision, .. } => {
             answer.revision = *revision;
             v1::PutConfigOutcome::Conflict
@@ -124,9 +128,9 @@ fn refused(why: &PutRefusal) -> v1::PutConfigResponse {
             (answer.key, answer.owner) = (key.to_string(), owner.to_string());
             v1::PutConfigOutcome::Owned
         }
-        PutRefusal::TooLarge { .. } | PutRefusal::Full { .. } | PutRefusal::Writers { .. } => {
-            v1::PutConfigOutcome::TooLarge
-        }
+        PutRefusal::TooLarge { .. }
+        | PutRefusal::Full { .. }
+        | PutRefusal::TooManyWriters { .. } => v1::PutConfigOutcome::TooLarge,
         PutRefusal::Invalid(_) => v1::PutConfigOutcome::Invalid,
     };
     answer.outcome = outcome.into();
@@ -134,7 +138,7 @@ fn refused(why: &PutRefusal) -> v1::PutConfigResponse {
 }
 
 /// Sends whoever puts to the leader.
-pub fn put_elsewhere(call: PutCall, leader_address: String) {
+pub fn redirect_put(call: PutCall, leader_address: String) {
     let not_leader = Some(v1::NotLeader { leader_address });
     let _ = call.answer.send(v1::PutConfigResponse {
         not_leader,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use leader::placement::SILENT;
+use leader::placement::UNRESPONSIVE_AFTER;
 use proto::v1;
 use queue::control::{ControlState, NodeRow, Placement, node_of};
 
@@ -51,15 +51,19 @@ impl Control {
         now: Instant,
     ) -> v1::MemberNode {
         let silence = self.controller.silence(node, now);
-        let report = self.controller.heard.get(&node).map(|heard| &heard.report);
+        let report = self
+            .controller
+            .last_report
+            .get(&node)
+            .map(|heard| &heard.report);
         let state = match silence {
             _ if self.state.leaving.contains(&node) => "Leaving",
             _ if self.state.joining.contains(&node) => "Joining",
-            Some(silence) if silence < SILENT => "Ready",
+            Some(silence) if silence < UNRESPONSIVE_AFTER => "Ready",
             _ => "Silent",
         };
-        let rest = self.state.resting.get(&node);
-        let trouble = self.controller.trouble.get(&node);
+        let rest = self.state.leadership_pauses.get(&node);
+        let trouble = self.controller.errors.get(&node);
         v1::MemberNode {
             node,
             peer_address: row.peer_address.to_string(),
@@ -132,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_nodes_that_said_nothing_yet_join() {
+    fn unannounced_initial_nodes_are_listed_as_joining() {
         let mut state = ControlState::default();
         let cluster = Cluster {
             id: [7; 16],

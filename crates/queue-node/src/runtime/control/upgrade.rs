@@ -4,17 +4,17 @@
 use std::time::Instant;
 
 use leader::placement::ProposalKind;
-use leader::{KnownVersions, Upgrade, UpgradeChoice};
+use leader::{KnownVersions, UpgradeChoice, UpgradeStatus};
 use proto::v1;
 use queue::config::Put;
 use queue::control::ControlCommand;
 use replica::node::Proposal;
-use replica::wire::config::put_asked;
+use replica::wire::config::put_from_request;
 use resource::document::UPGRADE_KEY;
 use tokio::sync::oneshot;
 
 use super::Control;
-use crate::event::UpgradeAsked;
+use crate::event::UpgradeCommand;
 
 /// Who writes a person's choice: a document, which programs of all versions keep.
 const WRITER: &str = "postroad-upgrade";
@@ -44,7 +44,7 @@ impl Control {
     pub(super) fn creator_note(&self) -> ControlCommand {
         ControlCommand::Note {
             actor: WRITER.into(),
-            text: format!("created with version {}", self.settings.known).into(),
+            text: format!("created with version {}", self.settings.supported_version).into(),
         }
     }
 
@@ -60,13 +60,13 @@ impl Control {
         self.settings.config_broadcaster.read(|all| {
             let held = all.documents().get(UPGRADE_KEY);
             held.map_or(UpgradeChoice::Wait, |held| {
-                decode_choice(&held.document.body, self.settings.known)
+                decode_choice(&held.document.body, self.settings.supported_version)
             })
         })
     }
 
     fn known(&self, voters: u32, now: Instant) -> KnownVersions {
-        let own = self.settings.known;
+        let own = self.settings.supported_version;
         let (all, behind) = self.controller.known_versions(&self.state, own, now);
         KnownVersions {
             own,
@@ -77,10 +77,10 @@ impl Control {
     }
 
     /// What becomes of the next version. `voters`: what the programs of this group's voters know.
-    pub(super) fn upgrade(&mut self, voters: u32, now: Instant) -> Upgrade {
+    pub(super) fn upgrade(&mut self, voters: u32, now: Instant) -> UpgradeStatus {
         let (known, choice) = (self.known(voters, now), self.choice());
         self.gate
-            .look(self.state.version_in_force(), &known, choice, now)
+            .evaluate(self.state.version_in_force(), &known, choice, now)
     }
 
     pub(super) fn raise_version(
@@ -88,27 +88,27 @@ impl Control {
         voters: u32,
         now: Instant,
     ) -> Option<(ProposalKind, ControlCommand)> {
-        self.voters_know = voters;
-        let Upgrade::Raise(version) = self.upgrade(voters, now) else {
+        self.min_voter_version = voters;
+        let UpgradeStatus::Raise(version) = self.upgrade(voters, now) else {
             return None;
         };
         let command = ControlCommand::SetVersion { version };
-        (version >= command.since()).then_some((ProposalKind::Version, command))
+        (version >= command.min_version()).then_some((ProposalKind::Version, command))
     }
 
     /// A person asks, or chooses.
-    pub(super) fn upgrade_asked(
+    pub(super) fn handle_upgrade_command(
         &mut self,
-        asked: UpgradeAsked,
+        command: UpgradeCommand,
         answer: oneshot::Sender<v1::ChangeMembersResponse>,
         now: Instant,
     ) -> Option<Proposal> {
-        let choice = match asked {
-            UpgradeAsked::Status => {
-                let _ = answer.send(self.upgrade_told(now));
+        let choice = match command {
+            UpgradeCommand::Status => {
+                let _ = answer.send(self.upgrade_status_response(now));
                 return None;
             }
-            UpgradeAsked::Choose(choice) => choice,
+            UpgradeCommand::Choose(choice) => choice,
         };
         match self.choose(choice) {
             Ok(put) => {
@@ -127,15 +127,15 @@ impl Control {
     }
 
     /// How it stands, for the person who asked.
-    pub(super) fn upgrade_told(&mut self, now: Instant) -> v1::ChangeMembersResponse {
+    pub(super) fn upgrade_status_response(&mut self, now: Instant) -> v1::ChangeMembersResponse {
         v1::ChangeMembersResponse {
-            done: self.upgrade(self.voters_know, now).to_string(),
+            done: self.upgrade(self.min_voter_version, now).to_string(),
             ..Default::default()
         }
     }
 
     fn choose(&self, choice: UpgradeChoice) -> Result<Put, String> {
-        let body = bytes::Bytes::from(encode_choice(choice, self.settings.known));
+        let body = bytes::Bytes::from(encode_choice(choice, self.settings.supported_version));
         let writers = |all: &queue::config::Configuration| {
             let writer = all.writers().get(WRITER);
             writer.map_or(0, |writer| writer.revision)
@@ -153,11 +153,11 @@ impl Control {
             upserts: vec![document],
             ..Default::default()
         };
-        let put = put_asked(put).map_err(|error| error.to_string())?;
+        let put = put_from_request(put).map_err(|error| error.to_string())?;
         let judged = self
             .settings
             .config_broadcaster
-            .read(|all| all.judge(&put).map(drop));
+            .read(|all| all.validate_put(&put).map(drop));
         judged.map_err(|why| why.to_string()).map(|()| put)
     }
 }
@@ -189,7 +189,7 @@ mod tests {
     }
 
     /// What a replica of version 4 decides after it has applied the first entries of a leader that knew `creator`.
-    fn after_creation_by(creator: u32) -> Upgrade {
+    fn after_creation_by(creator: u32) -> UpgradeStatus {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), StoreConfig::default()).unwrap();
         let control = |group: u32, known: u32| {
@@ -205,14 +205,14 @@ mod tests {
                 tickets: Default::default(),
                 orders: tokio::sync::watch::channel(None).0,
                 config_broadcaster: Default::default(),
-                known,
+                supported_version: known,
                 upgrade_after: crate::UPGRADE_AFTER,
             };
             Control::new(store.group(group).unwrap(), settings).unwrap()
         };
         let (mut first, mut next) = (control(0, creator), control(1, 4));
         let directory = Directory::new(1, bytes::Bytes::new(), 1);
-        first.role(true, 0, 0);
+        first.on_role_change(true, 0, 0);
         for proposal in first.run(Instant::now(), 0, creator) {
             let command = replica::wire::control::decode(&proposal.context, 4).unwrap();
             next.command(&command, &directory, &Health::new());
@@ -225,12 +225,15 @@ mod tests {
             behind: Vec::new(),
         };
         next.gate
-            .look(3, &known, UpgradeChoice::Wait, Instant::now())
+            .evaluate(3, &known, UpgradeChoice::Wait, Instant::now())
     }
 
     #[test]
     fn only_a_cluster_that_this_version_created_skips_the_wait() {
-        assert_eq!(after_creation_by(4), Upgrade::Raise(4));
-        assert_eq!(after_creation_by(3), Upgrade::Waits(crate::UPGRADE_AFTER));
+        assert_eq!(after_creation_by(4), UpgradeStatus::Raise(4));
+        assert_eq!(
+            after_creation_by(3),
+            UpgradeStatus::Waits(crate::UPGRADE_AFTER)
+        );
     }
 }

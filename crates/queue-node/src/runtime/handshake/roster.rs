@@ -11,26 +11,26 @@ use replica::wire::control::{node_from_wire, node_to_wire};
 use tokio::sync::watch;
 use wal::RealDisk;
 
-use super::{Handshake, INTRODUCE_AGAIN, News};
+use super::{Handshake, INTRODUCTION_INTERVAL, MembershipUpdate};
 use crate::config::{Config, Error};
 use crate::identity::{Introduction, Roster, StoreState};
 
 /// How often a node that waits to be added says so.
-const REMIND: Duration = Duration::from_secs(60);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Handshake {
     /// What is known of the nodes, as it changes.
-    pub fn news(&self) -> watch::Receiver<News> {
+    pub fn watch_membership(&self) -> watch::Receiver<MembershipUpdate> {
         self.news.subscribe()
     }
 
     /// Peer addresses of all nodes: as the control group's leader last said, else those of the first nodes.
     pub fn addresses(&self, config: &Config) -> BTreeMap<u64, String> {
-        let news = self.news.borrow();
-        if news.roster.nodes.is_empty() {
+        let watch_membership = self.news.borrow();
+        if watch_membership.roster.nodes.is_empty() {
             return config.initial_cluster.clone();
         }
-        let nodes = news.roster.nodes.iter();
+        let nodes = watch_membership.roster.nodes.iter();
         nodes
             .map(|(id, row)| (*id, row.peer_address.to_string()))
             .collect()
@@ -39,11 +39,11 @@ impl Handshake {
     /// A new directory waits until somebody adds its node: the control group's leader then calls. It introduces itself to the
     /// nodes that it was given, so that a wiped disk under an old id hears at once that it must not come back.
     pub(super) async fn wait_to_be_added(&self, config: &Config) -> Result<(), Error> {
-        let mut news = self.news();
+        let mut watch_membership = self.watch_membership();
         let mut remind = tokio::time::Instant::now();
         loop {
             if tokio::time::Instant::now() >= remind {
-                remind += REMIND;
+                remind += REMINDER_INTERVAL;
                 tracing::info!(
                     node = config.node,
                     address = config.advertise_peer,
@@ -59,7 +59,7 @@ impl Handshake {
                     return Err(Error::Refused(text));
                 }
             }
-            let refused = news.borrow_and_update().refused.clone();
+            let refused = watch_membership.borrow_and_update().refused.clone();
             if !refused.is_empty() {
                 return Err(Error::Refused(refused));
             }
@@ -67,16 +67,16 @@ impl Handshake {
             let roster = self.news.borrow().roster.clone();
             let row = roster.nodes.get(&own.node);
             if row.is_some_and(|row| row.incarnation == own.incarnation.to_be_bytes()) {
-                return self.take_part(config, own.known).await;
+                return self.persist_membership(config, own.known).await;
             }
-            let _ = tokio::time::timeout(INTRODUCE_AGAIN, news.changed()).await;
+            let _ = tokio::time::timeout(INTRODUCTION_INTERVAL, watch_membership.changed()).await;
         }
     }
 
     /// A node that was removed and comes back.
     pub(super) fn removed(&self, asking: &Introduction) -> Option<String> {
-        let news = self.news.borrow();
-        let roster = &news.roster;
+        let watch_membership = self.news.borrow();
+        let roster = &watch_membership.roster;
         let gone = !roster.nodes.is_empty()
             && !roster.nodes.contains_key(&asking.node)
             && asking.node <= roster.highest;
@@ -87,7 +87,7 @@ impl Handshake {
     ///
     /// # Errors
     /// A text for the leader: this node does not listen, and why.
-    pub fn steered(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), String> {
+    pub fn apply_steer_request(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), String> {
         let roster = roster(wire)?;
         let mut inner = self.lock();
         inner.may_steer(name, wire)?;
@@ -95,10 +95,10 @@ impl Handshake {
         if own.state == StoreState::Joining && !roster.nodes.contains_key(&own.node) {
             return Err(format!("node {} was not added yet", own.node));
         }
-        if let Some(text) = no_place(own, wire, &roster) {
-            self.news.send_if_modified(|news| {
-                let new = news.refused != text;
-                news.refused.clone_from(&text);
+        if let Some(text) = exclusion_reason(own, wire, &roster) {
+            self.news.send_if_modified(|watch_membership| {
+                let new = watch_membership.refused != text;
+                watch_membership.refused.clone_from(&text);
                 new
             });
             return Err(text);
@@ -121,8 +121,8 @@ impl Handshake {
         inner.identity = identity;
         inner.steer_term = wire.term;
         drop(inner);
-        self.news.send_if_modified(|news| {
-            news.roster = roster;
+        self.news.send_if_modified(|watch_membership| {
+            watch_membership.roster = roster;
             changed
         });
         Ok(())
@@ -173,7 +173,7 @@ impl super::Inner {
 }
 
 /// Why this node cannot take part, for good.
-fn no_place(
+fn exclusion_reason(
     own: &crate::identity::Identity,
     wire: &v1::SteerRequest,
     roster: &Roster,

@@ -10,21 +10,21 @@ use replica::state::ExpectedDigest;
 
 /// What one message says of an entry.
 #[derive(Debug)]
-pub struct Proof {
+pub struct EntryVerifier {
     expected_digests: ExpectedDigest,
     index: u64,
     /// The data of its other entries, when it came in several.
     others: BTreeMap<u64, Bytes>,
 }
 
-impl Proof {
-    /// By a message that refers to entry `index`, and the data of its [`Proof::others`].
+impl EntryVerifier {
+    /// By a message that refers to entry `index`, and the data of its [`EntryVerifier::others`].
     pub fn new(
         expected_digests: &ExpectedDigest,
         index: u64,
         others: BTreeMap<u64, Bytes>,
-    ) -> Proof {
-        Proof {
+    ) -> EntryVerifier {
+        EntryVerifier {
             expected_digests: expected_digests.clone(),
             index,
             others,
@@ -38,7 +38,7 @@ impl Proof {
     }
 
     /// Whether the message is whole with this data of the entry.
-    pub fn holds(&self, data: &Bytes) -> bool {
+    pub fn verify(&self, data: &Bytes) -> bool {
         let of = |index| {
             let other = self.others.get(&index).cloned();
             Ok::<_, Infallible>(match index == self.index {
@@ -47,7 +47,7 @@ impl Proof {
                 false => other.unwrap_or_default(),
             })
         };
-        let Ok(holds) = self.expected_digests.holds(of);
+        let Ok(holds) = self.expected_digests.verify(of);
         holds
     }
 }
@@ -67,30 +67,30 @@ mod tests {
         };
         ExpectedDigest {
             message: Ulid::from_bytes([1; 16]),
-            digest: Digest::of(body).into(),
+            digest: Digest::compute(body).into(),
             extents: extents.iter().map(extent).collect(),
         }
     }
 
     /// Another replica's body may be rotten too, under a checksum that it took of what it has.
     #[test]
-    fn a_body_is_what_its_edge_took_or_it_is_not_taken() {
+    fn body_must_match_edge_digest() {
         let whole = expected_digests(b"body", &[(7, 0, 4)]);
-        assert!(Proof::others(&whole, 7).is_empty());
-        let proof = Proof::new(&whole, 7, BTreeMap::new());
-        assert!(proof.holds(&Bytes::from_static(b"body")));
-        assert!(!proof.holds(&Bytes::from_static(b"bodx")));
-        assert!(!proof.holds(&Bytes::from_static(b"bo")), "cut short");
+        assert!(EntryVerifier::others(&whole, 7).is_empty());
+        let proof = EntryVerifier::new(&whole, 7, BTreeMap::new());
+        assert!(proof.verify(&Bytes::from_static(b"body")));
+        assert!(!proof.verify(&Bytes::from_static(b"bodx")));
+        assert!(!proof.verify(&Bytes::from_static(b"bo")), "cut short");
     }
 
     #[test]
-    fn a_part_of_a_big_body_is_proved_with_the_other_parts() {
+    fn chunk_is_verified_with_the_other_chunks() {
         let chain = expected_digests(b"one two three", &[(5, 0, 4), (7, 0, 4), (9, 2, 5)]);
-        assert_eq!(Proof::others(&chain, 7), BTreeSet::from([5, 9]));
+        assert_eq!(EntryVerifier::others(&chain, 7), BTreeSet::from([5, 9]));
         let others = [(5, &b"one "[..]), (9, b"xxthree")];
         let others = others.map(|(index, data)| (index, Bytes::from_static(data)));
-        let proof = Proof::new(&chain, 7, others.into());
-        assert!(proof.holds(&Bytes::from_static(b"two ")));
-        assert!(!proof.holds(&Bytes::from_static(b"tow ")));
+        let proof = EntryVerifier::new(&chain, 7, others.into());
+        assert!(proof.verify(&Bytes::from_static(b"two ")));
+        assert!(!proof.verify(&Bytes::from_static(b"tow ")));
     }
 }

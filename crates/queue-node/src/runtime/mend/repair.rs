@@ -11,38 +11,41 @@ use replica::state::ExpectedDigest;
 use tokio::sync::oneshot;
 use wal::Location;
 
-use super::Mender;
-use super::proof::Proof;
+use super::BodyRepairer;
+use super::proof::EntryVerifier;
 use crate::event::{LogEvent, Mailboxes, StateEvent};
 
 /// Pause after a repair: at most 20 entries a second, 25 MiB of big ones. Mail must not wait for repairs.
-const MEND_PAUSE: Duration = Duration::from_millis(50);
+const REPAIR_PAUSE: Duration = Duration::from_millis(50);
 
 /// Bodies that could not be mended (no other replica had them, no room) are tried again after this.
-const TRY_AGAIN: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the rows say of damaged entries, by replica: looked up when it is needed, once a round, because all messages are
 /// passed by for it.
 type DigestsByReplica = Option<BTreeMap<u32, Vec<ExpectedDigest>>>;
 
-enum Mending {
+enum RepairStatus {
     /// Written soon.
-    UnderWay,
+    InProgress,
     /// Nothing refers to the damage.
     Over,
 }
 
-impl Mender {
+impl BodyRepairer {
     /// Mends what is damaged and referred to, one after another, until the node ends.
     pub async fn run(self, mail: Mailboxes, log: Sender<LogEvent>) {
         loop {
             let all: Vec<_> = self.damaged().iter().map(|(key, at)| (*key, *at)).collect();
-            let mut said = None;
+            let mut digests = None;
             for ((group, index), from) in all {
-                match self.mend(&mail, &log, group, index, from, &mut said).await {
+                match self
+                    .repair(&mail, &log, group, index, from, &mut digests)
+                    .await
+                {
                     // Until the state refers to the new place, or to none, it is looked at again.
-                    Ok(Mending::UnderWay) => {}
-                    Ok(Mending::Over) => {
+                    Ok(RepairStatus::InProgress) => {}
+                    Ok(RepairStatus::Over) => {
                         let mut damaged = self.damaged();
                         if damaged.get(&(group, index)) == Some(&from) {
                             damaged.remove(&(group, index));
@@ -53,21 +56,21 @@ impl Mender {
                         tracing::error!(group, index, why, "a damaged body is not mended yet")
                     }
                 }
-                tokio::time::sleep(MEND_PAUSE).await;
+                tokio::time::sleep(REPAIR_PAUSE).await;
             }
-            let _ = tokio::time::timeout(TRY_AGAIN, self.inner.found.notified()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.inner.found.notified()).await;
         }
     }
 
-    async fn mend(
+    async fn repair(
         &self,
         mail: &Mailboxes,
         log: &Sender<LogEvent>,
         group: u32,
         index: u64,
         from: Location,
-        said: &mut DigestsByReplica,
-    ) -> Result<Mending, String> {
+        digests: &mut DigestsByReplica,
+    ) -> Result<RepairStatus, String> {
         let (reply, located) = oneshot::channel();
         let asked = mail.state.send(StateEvent::LocateBody {
             group,
@@ -78,10 +81,10 @@ impl Mender {
         let located = located.await.map_err(|_| "the node ends".to_owned())?;
         let Some((replica, _)) = located.filter(|(_, at)| *at == from) else {
             // Settled, or whole elsewhere.
-            return Ok(Mending::Over);
+            return Ok(RepairStatus::Over);
         };
-        let data = self.proved(replica, index, from, said).await?;
-        let mend = LogEvent::Mend {
+        let data = self.fetch_verified(replica, index, from, digests).await?;
+        let mend = LogEvent::RepairBody {
             replica,
             index,
             from,
@@ -94,30 +97,30 @@ impl Mender {
             index,
             "a damaged body came from another replica and is written again"
         );
-        Ok(Mending::UnderWay)
+        Ok(RepairStatus::InProgress)
     }
 
     /// The data of a damaged entry as another replica has it, and as the edges took it.
-    async fn proved(
+    async fn fetch_verified(
         &self,
         replica: u32,
         index: u64,
         from: Location,
-        said: &mut DigestsByReplica,
+        digests: &mut DigestsByReplica,
     ) -> Result<Bytes, String> {
         let group = group_of(replica);
         let mut refused = BTreeSet::new();
-        let mut proofs: Option<Vec<Proof>> = None;
+        let mut proofs: Option<Vec<EntryVerifier>> = None;
         loop {
-            let fetched = self.fetch_but_from(&refused, group, index, from, None);
+            let fetched = self.fetch_excluding(&refused, group, index, from, None);
             let fetched = fetched.await?;
             if proofs.is_none() {
-                proofs = Some(self.proofs(replica, index, said).await?);
+                proofs = Some(self.proofs(replica, index, digests).await?);
             }
             if proofs
                 .iter()
                 .flatten()
-                .all(|proof| proof.holds(&fetched.data))
+                .all(|proof| proof.verify(&fetched.data))
             {
                 return Ok(fetched.data);
             }
@@ -139,12 +142,12 @@ impl Mender {
         &self,
         replica: u32,
         index: u64,
-        said: &mut DigestsByReplica,
-    ) -> Result<Vec<Proof>, String> {
-        if said.is_none() {
-            *said = self.said().await;
+        digests: &mut DigestsByReplica,
+    ) -> Result<Vec<EntryVerifier>, String> {
+        if digests.is_none() {
+            *digests = self.load_expected_digests().await;
         }
-        let Some(all) = said.as_ref() else {
+        let Some(all) = digests.as_ref() else {
             return Err("its messages cannot be looked up now".to_owned());
         };
         let mut proofs = Vec::new();
@@ -157,21 +160,21 @@ impl Mender {
                 continue;
             }
             let mut others = BTreeMap::new();
-            for other in Proof::others(expected_digests, index) {
-                let Some(data) = self.other(replica, other).await else {
+            for other in EntryVerifier::others(expected_digests, index) {
+                let Some(data) = self.read_sibling_entry(replica, other).await else {
                     return Err(format!(
                         "entry {other} of its message cannot be had now, so it cannot be proved"
                     ));
                 };
                 others.insert(other, data);
             }
-            proofs.push(Proof::new(expected_digests, index, others));
+            proofs.push(EntryVerifier::new(expected_digests, index, others));
         }
         Ok(proofs)
     }
 
     /// The messages that refer to anything that is damaged now.
-    async fn said(&self) -> DigestsByReplica {
+    async fn load_expected_digests(&self) -> DigestsByReplica {
         let rows = self.inner.rows.upgrade()?;
         let replica = |group| rows.replica_of(group);
         let damaged: Vec<(u32, u64)> = self.damaged().keys().copied().collect();
@@ -181,7 +184,7 @@ impl Mender {
             .collect();
         let helper = self.inner.helpers.helper();
         let looking = tokio::task::spawn_blocking(move || {
-            rows.expected_digests(&damaged, || helper.must_end())
+            rows.expected_digests(&damaged, || helper.should_stop())
         });
         match looking.await {
             Ok(Ok(said)) => Some(said),
@@ -194,7 +197,7 @@ impl Mender {
     }
 
     /// The data of an undamaged entry of the same message: from the log, or else from another replica.
-    async fn other(&self, replica: u32, index: u64) -> Option<Bytes> {
+    async fn read_sibling_entry(&self, replica: u32, index: u64) -> Option<Bytes> {
         let rows = self.inner.rows.upgrade()?;
         let reader = self.inner.reader.clone();
         let reading = tokio::task::spawn_blocking(move || {

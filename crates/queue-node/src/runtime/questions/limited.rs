@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use leader::{Leader, ShardRows, Streams};
 use mail::Destination;
 use proto::{WAITING_FOR_LIMIT, v1};
-use queue::{Item, ItemId, State, Timestamp};
+use queue::{Item, ItemId, ItemState, Timestamp};
 
 /// A shard's leader at one moment.
 pub struct LeaderView<'a> {
@@ -21,7 +21,7 @@ pub struct LeaderView<'a> {
 impl LeaderView<'_> {
     /// The limit that a leased item waits for at its delivery node.
     pub(super) fn limit(&self, id: ItemId, item: &Item) -> Option<&str> {
-        let State::Leased { session, .. } = item.state else {
+        let ItemState::Leased { session, .. } = item.state else {
             return None;
         };
         let limited = self.streams.limited(self.leader.shard, session)?;
@@ -34,7 +34,7 @@ impl LeaderView<'_> {
         for session in self.streams.sessions_of(shard) {
             for (id, _) in self.streams.limited(shard, session).into_iter().flatten() {
                 if let Some(item) = rows.items().get(id)
-                    && matches!(item.state, State::Leased { session: of, .. } if of == session)
+                    && matches!(item.state, ItemState::Leased { session: of, .. } if of == session)
                 {
                     *counts.entry(item.destination.clone()).or_default() += 1;
                 }

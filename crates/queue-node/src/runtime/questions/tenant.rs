@@ -6,11 +6,11 @@ use leader::ShardRows;
 use mail::Ulid;
 use proto::v1;
 use queue::view::LIST_SCAN_ROWS_MAX;
-use queue::{Item, ItemId, State};
+use queue::{Item, ItemId, ItemState};
 use replica::wire::log::{item_ref, message_id};
 
 use super::LeaderView;
-use crate::event::Question;
+use crate::event::ShardRequest;
 
 /// An item number that no message has.
 const NO_ITEM: u32 = u32::MAX;
@@ -18,15 +18,15 @@ const NO_ITEM: u32 = u32::MAX;
 /// Answers a question. An Act is returned for the leader to propose, with only the tenant's items left in it.
 pub fn answer(
     tenant: &str,
-    question: Question,
+    question: ShardRequest,
     rows: &mut impl ShardRows,
     live: &LeaderView<'_>,
-) -> Option<Question> {
+) -> Option<ShardRequest> {
     match question {
-        Question::Summary(request, to) => drop(to.send(summary(tenant, &request, rows, live))),
-        Question::List(request, to) => drop(to.send(list(tenant, request, rows, live))),
-        Question::Show(request, to) => drop(to.send(show(tenant, &request, rows, live))),
-        Question::Act(mut request, to) => {
+        ShardRequest::Summary(request, to) => drop(to.send(summary(tenant, &request, rows, live))),
+        ShardRequest::List(request, to) => drop(to.send(list(tenant, request, rows, live))),
+        ShardRequest::Show(request, to) => drop(to.send(show(tenant, &request, rows, live))),
+        ShardRequest::Act(mut request, to) => {
             request.items.truncate(leader::ACT_ITEMS_MAX);
             for named in &mut request.items {
                 let own = item_ref(Some(named.clone())).is_ok_and(|id| {
@@ -38,9 +38,9 @@ pub fn answer(
                     named.number = NO_ITEM;
                 }
             }
-            return Some(Question::Act(request, to));
+            return Some(ShardRequest::Act(request, to));
         }
-        Question::Locate(..) | Question::OfTenant(..) => {}
+        ShardRequest::Locate(..) | ShardRequest::OfTenant(..) => {}
     }
     None
 }
@@ -74,13 +74,13 @@ fn summary(
         messages.insert(id.message);
         let counts = by_name.entry(item.destination.to_string());
         match item.state {
-            State::Waiting { .. } => counts.or_default().waiting += 1,
-            State::Leased { .. } if live.limit(id, &item).is_some() => {
+            ItemState::Waiting { .. } => counts.or_default().waiting += 1,
+            ItemState::Leased { .. } if live.limit(id, &item).is_some() => {
                 counts.or_default().waiting += 1
             }
-            State::Leased { .. } => counts.or_default().leased += 1,
-            State::Held { .. } => counts.or_default().held += 1,
-            State::Settled => {}
+            ItemState::Leased { .. } => counts.or_default().leased += 1,
+            ItemState::Held { .. } => counts.or_default().held += 1,
+            ItemState::Settled => {}
         }
     }
     v1::SummaryResponse {
@@ -114,7 +114,7 @@ fn list(
     }
     filter.tenant = tenant.to_owned();
     let mut found = super::list(&request, rows, live);
-    keep_own(tenant, &mut found.items);
+    retain_tenant_items(tenant, &mut found.items);
     found
 }
 
@@ -126,7 +126,7 @@ fn show(
     live: &LeaderView<'_>,
 ) -> v1::ShowResponse {
     let mut found = super::show(request, rows, live);
-    keep_own(tenant, &mut found.items);
+    retain_tenant_items(tenant, &mut found.items);
     if found.items.is_empty() {
         return v1::ShowResponse::default();
     }
@@ -149,7 +149,7 @@ fn show(
     found
 }
 
-fn keep_own(tenant: &str, items: &mut Vec<v1::ItemSummary>) {
+fn retain_tenant_items(tenant: &str, items: &mut Vec<v1::ItemSummary>) {
     items.retain(|item| item.tenant == tenant);
     // A pause is shared, and its text may quote the reply to another tenant's mail.
     for item in items.iter_mut().filter(|item| !item.paused.is_empty()) {

@@ -9,7 +9,7 @@ use mail::{Destination, Digest, Ulid};
 use proto::{NodeTls, Role, pki};
 use queue::ClusterId;
 use queue::{Append, Command, ItemFacts, LogEntry, MessageFacts, Rows as _, Timestamp};
-use replica::node::Made;
+use replica::node::SnapshotMeta;
 use replica::snapshot::{Encoder, Staging};
 use replica::state::ExpectedDigest;
 use tempfile::TempDir;
@@ -19,7 +19,7 @@ use super::*;
 use crate::config::Retention;
 use crate::event::LogEvent;
 use crate::runtime::snapshots::install;
-use crate::runtime::state::account;
+use crate::runtime::state::track_body_locations;
 use crate::runtime::{Health, Helpers};
 
 const INCARNATION: u128 = 42;
@@ -90,7 +90,7 @@ fn append(index: u64) -> LogEntry {
         return_path: "a@example.net".into(),
         items,
         size: 100_000,
-        digest: Digest::of(&body(index)),
+        digest: Digest::compute(&body(index)),
         header_size: 10,
         eight_bit: false,
         smtputf8: false,
@@ -114,12 +114,12 @@ fn append(index: u64) -> LogEntry {
 
 fn apply(rows: &mut GroupState, index: u64, term: u64, location: wal::Location) {
     let effects = queue::apply(rows, index, &append(index));
-    account(rows, index, Some(location), &effects);
+    track_body_locations(rows, index, Some(location), &effects);
     rows.set_applied(index, term);
 }
 
 /// Stages what another replica would send: entries 11 to 40, each a message.
-fn stage(dir: &Path, id: u64) -> Made {
+fn stage(dir: &Path, id: u64) -> SnapshotMeta {
     let other = TempDir::new().unwrap();
     let store = Store::open(other.path(), StoreConfig::default()).unwrap();
     let mut rows = store.group(GROUP).unwrap();
@@ -138,7 +138,7 @@ fn stage(dir: &Path, id: u64) -> Made {
     };
     rows.set_conf_state(replica::wire::members::to_bytes(&members));
     let flush = store.freeze([&mut rows]).unwrap();
-    store.flushed(flush.run().unwrap(), [&mut rows]);
+    store.finish_flush(flush.run().unwrap(), [&mut rows]);
     let export = store.export(GROUP).unwrap().unwrap();
     let mut encoder = Encoder::default();
     export
@@ -157,7 +157,7 @@ fn stage(dir: &Path, id: u64) -> Made {
     let mut staged = Staging::new(dir).begin(GROUP, id).unwrap();
     staged.write(&encoder.take()).unwrap();
     staged.finish().unwrap();
-    Made {
+    SnapshotMeta {
         id,
         index: NEW.0,
         term: NEW.1,
@@ -195,9 +195,9 @@ impl Node {
         let dir = TempDir::new().unwrap();
         let config = config(&dir.path().join("data"), &tls(dir.path()));
         std::fs::create_dir_all(&config.dir).unwrap();
-        begin(&config, INCARNATION).unwrap();
+        initialize_log(&config, INCARNATION).unwrap();
         let mut it = recover(&config, INCARNATION).unwrap();
-        let made_at = it.state.made_at.keys().copied();
+        let made_at = it.state.placement_versions.keys().copied();
         let replica = made_at.filter(|it| group_of(*it) == GROUP).max().unwrap();
         let rows = it.state.shards.get_mut(&GROUP).unwrap();
         let entry = |index| Entry {
@@ -221,8 +221,8 @@ impl Node {
             apply(rows, *index, OLD.1, *location);
         }
         let flush = it.state.store.freeze([&mut *rows]).unwrap();
-        it.state.store.flushed(flush.run().unwrap(), [rows]);
-        it.writer.mark().unwrap();
+        it.state.store.finish_flush(flush.run().unwrap(), [rows]);
+        it.writer.mark_durable().unwrap();
         Node {
             config,
             replica,
@@ -231,7 +231,7 @@ impl Node {
     }
 
     /// What a start makes of a copy of the directory as it is now, and the next start of that: the index that is applied.
-    fn look(&self, when: &str) -> u64 {
+    fn recover_copy(&self, when: &str) -> u64 {
         let copy = copy_of(&self.config.dir);
         let mut config = self.config.clone();
         config.dir = copy.path().join("data");
@@ -265,7 +265,7 @@ impl Node {
                 digest: row.body_digest(),
                 extents: row.body.clone(),
             };
-            let holds = expected_digests.holds(|index| {
+            let holds = expected_digests.verify(|index| {
                 let location = rows.locate(index).expect("it is kept");
                 let read = found.reader.read_entry(location, self.replica, index);
                 read.map(|entry| entry.data)
@@ -279,11 +279,11 @@ impl Node {
 /// Curvine#1551, etcd#12691: a crash around the installation of a snapshot. The process dies between any two operations of
 /// an installation, with the store and the log that a node has.
 #[test]
-fn trap_4_a_crash_between_any_two_operations_of_an_install_leaves_one_state_or_the_other() {
+fn trap_4_snapshot_install_is_atomic_across_crashes() {
     let node = Node::new();
-    assert_eq!(node.look("before"), OLD.0);
+    assert_eq!(node.recover_copy("before"), OLD.0);
     let made = stage(&node.config.dir, 99);
-    assert_eq!(node.look("staged"), OLD.0);
+    assert_eq!(node.recover_copy("staged"), OLD.0);
     let mut it = recover(&node.config, INCARNATION).unwrap();
     let (log, mail) = mpsc::channel();
     let (importer, replica) = (it.state.store.importer(), node.replica);
@@ -297,7 +297,7 @@ fn trap_4_a_crash_between_any_two_operations_of_an_install_leaves_one_state_or_t
     // Until the installation lets go of its end.
     while let Ok(event) = mail.recv() {
         let LogEvent::Bodies {
-            who,
+            pin_owner: who,
             replica,
             bodies,
             reply,
@@ -306,17 +306,20 @@ fn trap_4_a_crash_between_any_two_operations_of_an_install_leaves_one_state_or_t
             continue;
         };
         writes += 1;
-        assert_eq!(node.look("rows are there"), OLD.0);
+        assert_eq!(node.recover_copy("rows are there"), OLD.0);
         let written = it.writer.write_bodies(replica, &bodies).unwrap();
         let segments = written.iter().map(|location| location.segment);
         it.writer.segments().pin(who, segments);
-        assert_eq!(node.look("bodies are written"), OLD.0);
+        assert_eq!(node.recover_copy("bodies are written"), OLD.0);
         reply.send(Ok(written)).unwrap();
     }
     assert!(writes >= 2, "{writes}");
     let switched = installing.join().unwrap().unwrap();
-    assert_eq!(node.look("switched, and the log is the old one"), NEW.0);
-    it.state.store.switched(switched);
+    assert_eq!(
+        node.recover_copy("switched, and the log is the old one"),
+        NEW.0
+    );
+    it.state.store.finish_import(switched);
     let reset = WriteTask {
         group: node.replica,
         number: 2,
@@ -326,14 +329,14 @@ fn trap_4_a_crash_between_any_two_operations_of_an_install_leaves_one_state_or_t
         urgent: true,
     };
     it.writer.write(&[reset]).unwrap();
-    assert_eq!(node.look("the log begins at the snapshot"), NEW.0);
-    it.writer.mark().unwrap();
-    assert_eq!(node.look("marked"), NEW.0);
+    assert_eq!(node.recover_copy("the log begins at the snapshot"), NEW.0);
+    it.writer.mark_durable().unwrap();
+    assert_eq!(node.recover_copy("marked"), NEW.0);
 }
 
 /// A segment of which the log needs nothing any more, but mail that is parked: nobody missed it.
 #[test]
-fn bodies_whose_segment_somebody_deleted_are_named_at_the_start() {
+fn recovery_reports_bodies_in_deleted_segments() {
     let node = Node::new();
     let mut it = recover(&node.config, INCARNATION).unwrap();
     // Parked mail of before, in segments that the log is done with.
@@ -363,8 +366,8 @@ fn bodies_whose_segment_somebody_deleted_are_named_at_the_start() {
         it.writer.set_group_state(node.replica, (index, 1));
     }
     let flush = it.state.store.freeze([&mut *rows]).unwrap();
-    it.state.store.flushed(flush.run().unwrap(), [rows]);
-    it.writer.mark().unwrap();
+    it.state.store.finish_flush(flush.run().unwrap(), [rows]);
+    it.writer.mark_durable().unwrap();
     drop(it);
     let lost = places[&30].segment;
     let last = places[&60].segment;

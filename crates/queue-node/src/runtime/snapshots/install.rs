@@ -6,12 +6,12 @@ use std::sync::mpsc::{self, Sender};
 
 use bytes::Bytes;
 use queue::control::group_of;
-use replica::node::Made;
+use replica::node::SnapshotMeta;
 use replica::snapshot::{Record, Staging};
-use replica::state::{Import, Importer, Switched};
+use replica::state::{CompletedImport, Import, Importer};
 use wal::{Location, WriteError};
 
-use crate::event::{InstallFailed, LogEvent};
+use crate::event::{InstallError, LogEvent};
 use crate::runtime::Helper;
 
 /// Octets of bodies in one write to the log.
@@ -20,22 +20,22 @@ const WRITE_BYTES: usize = 2 << 20;
 /// Installs what is staged into the rows of a replica, which is named as the log does. Blocking; for as long as it takes to write it.
 ///
 /// # Errors
-/// [`InstallFailed`]: nothing has changed.
+/// [`InstallError`]: nothing has changed.
 pub fn install(
     staging: &Staging,
     helper: &Helper,
     replica: u32,
-    made: &Made,
+    made: &SnapshotMeta,
     importer: &Importer,
     log: &Sender<LogEvent>,
-) -> Result<Switched, InstallFailed> {
-    let mut bodies = Bodies {
+) -> Result<CompletedImport, InstallError> {
+    let mut bodies = BodyWriter {
         helper,
         log,
         replica,
         id: made.id,
         waiting: Vec::new(),
-        octets: 0,
+        bytes: 0,
     };
     let mut import = importer.begin(replica)?;
     staging.read(group_of(replica), made.id, |record| {
@@ -44,13 +44,13 @@ pub fn install(
             Record::Body {
                 index,
                 extents,
-                octets,
+                octets: bytes,
                 data,
-            } => bodies.add(index, extents, octets, data, &mut import)?,
+            } => bodies.add(index, extents, bytes, data, &mut import)?,
             Record::End => {}
         }
-        match bodies.helper.must_end() {
-            true => Err(InstallFailed::Ends),
+        match bodies.helper.should_stop() {
+            true => Err(InstallError::Ends),
             false => Ok(()),
         }
     })?;
@@ -59,51 +59,51 @@ pub fn install(
 }
 
 /// Bodies on their way into the log.
-struct Bodies<'a> {
+struct BodyWriter<'a> {
     helper: &'a Helper,
     log: &'a Sender<LogEvent>,
     replica: u32,
     id: u64,
     waiting: Vec<(u64, u32, u64, Bytes)>,
-    octets: usize,
+    bytes: usize,
 }
 
-impl Bodies<'_> {
+impl BodyWriter<'_> {
     fn add(
         &mut self,
         index: u64,
         extents: u32,
-        octets: u64,
+        bytes: u64,
         data: Bytes,
         import: &mut Import,
-    ) -> Result<(), InstallFailed> {
-        self.octets += data.len();
-        self.waiting.push((index, extents, octets, data));
-        match self.octets >= WRITE_BYTES {
+    ) -> Result<(), InstallError> {
+        self.bytes += data.len();
+        self.waiting.push((index, extents, bytes, data));
+        match self.bytes >= WRITE_BYTES {
             true => self.write(import),
             false => Ok(()),
         }
     }
 
-    fn write(&mut self, import: &mut Import) -> Result<(), InstallFailed> {
+    fn write(&mut self, import: &mut Import) -> Result<(), InstallError> {
         if self.waiting.is_empty() {
             return Ok(());
         }
-        self.octets = 0;
+        self.bytes = 0;
         let waiting = std::mem::take(&mut self.waiting);
         let (reply, answer) = mpsc::channel();
         let bodies = waiting.iter().map(|it| (it.0, it.3.clone())).collect();
         let _ = self.log.send(LogEvent::Bodies {
-            who: self.id,
+            pin_owner: self.id,
             replica: self.replica,
             bodies,
             reply,
         });
         let locations: Result<Vec<Location>, WriteError> =
-            answer.recv().map_err(|_| InstallFailed::Ends)?;
-        let locations = locations.map_err(|error| InstallFailed::Log(error.to_string()))?;
-        for ((index, extents, octets, _), location) in waiting.into_iter().zip(locations) {
-            import.body(index, extents, octets, location)?;
+            answer.recv().map_err(|_| InstallError::Ends)?;
+        let locations = locations.map_err(|error| InstallError::Log(error.to_string()))?;
+        for ((index, extents, bytes, _), location) in waiting.into_iter().zip(locations) {
+            import.body(index, extents, bytes, location)?;
         }
         Ok(())
     }

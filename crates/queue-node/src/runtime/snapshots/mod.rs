@@ -1,7 +1,7 @@
 //! Snapshots on their way: what this node sends, what it receives, and what it installs. One hub a node; the Raft thread
 //! tells it what Raft wants, the state thread gives it rows, gRPC tasks carry the octets.
 //!
-//! Every send ends in one report to Raft, by [`Report`]'s drop if by nothing else: a follower whose snapshot nobody
+//! Every send ends in one report to Raft, by [`SendGuard`]'s drop if by nothing else: a follower whose snapshot nobody
 //! reports is paused for ever.
 
 mod install;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use install::install;
 
-use super::{Health, Helper, Helpers, Mender};
+use super::{BodyRepairer, Health, Helper, Helpers};
 use crate::event::RaftEvent;
 use crate::mailbox::Mailbox;
 use crate::peer::Peers;
@@ -47,9 +47,9 @@ struct Outgoing {
 struct Incoming {
     id: u64,
     /// That are staged.
-    octets: u64,
+    staged_bytes: u64,
     /// Octets of the disk that it takes in all, staged and in the log.
-    needed: u64,
+    required_bytes: u64,
     /// Its file is being removed.
     is_discarded: bool,
 }
@@ -64,7 +64,7 @@ struct Inner {
     outgoing: Mutex<BTreeMap<u64, Outgoing>>,
     incoming: Mutex<BTreeMap<u32, Incoming>>,
     helpers: Helpers,
-    mender: Mender,
+    mender: BodyRepairer,
 }
 
 /// The hub. Cheap to clone.
@@ -84,7 +84,7 @@ impl Snapshots {
         peers: Peers,
         health: Health,
         helpers: Helpers,
-        mender: Mender,
+        mender: BodyRepairer,
     ) -> std::io::Result<Snapshots> {
         let staging = Staging::new(data);
         staging.clear()?;
@@ -112,7 +112,7 @@ impl Snapshots {
         lock.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, group: u32, input: SnapshotInput) {
+    fn notify_raft(&self, group: u32, input: SnapshotInput) {
         self.0.raft.send(RaftEvent::Snapshot { group, input });
     }
 
@@ -136,12 +136,12 @@ impl Snapshots {
     }
 
     /// Whether one more may be made.
-    pub fn may_make(&self) -> bool {
+    pub fn can_create(&self) -> bool {
         self.outgoing().len() < OUTGOING_MAX
     }
 
     /// A snapshot was made: its segments stay until it is sent or dropped.
-    pub fn made(&self, id: u64, export: Export) {
+    pub fn register_outgoing(&self, id: u64, export: Export) {
         let segments = self.0.reader.segments();
         segments.pin(id, export.segments.iter().copied());
         let outgoing = Outgoing {
@@ -154,7 +154,7 @@ impl Snapshots {
     }
 
     /// Nobody needs it any more.
-    pub fn drop_made(&self, id: u64) {
+    pub fn cancel_outgoing(&self, id: u64) {
         let mut outgoing = self.outgoing();
         let Some(it) = outgoing.get(&id) else {
             return;
@@ -169,7 +169,7 @@ impl Snapshots {
 
     /// Sends one that was made, in a task of its own.
     pub fn send(&self, group: u32, to: u64, id: u64, message: Message) {
-        let report = Report {
+        let report = SendGuard {
             hub: self.clone(),
             group,
             to,
@@ -194,13 +194,15 @@ impl Snapshots {
 
     /// Octets that are staged.
     pub fn staged_bytes(&self) -> u64 {
-        self.incoming().values().map(|it| it.octets).sum()
+        self.incoming().values().map(|it| it.staged_bytes).sum()
     }
 
     /// The replica for which something was done is no longer here, and another one of its group is not here yet.
-    pub fn ownerless(&self, group: u32, input: SnapshotInput) {
+    pub fn handle_orphaned(&self, group: u32, input: SnapshotInput) {
         match input {
-            SnapshotInput::Made { made, .. } => made.iter().for_each(|it| self.drop_made(it.id)),
+            SnapshotInput::Made { made, .. } => {
+                made.iter().for_each(|it| self.cancel_outgoing(it.id))
+            }
             SnapshotInput::Staged(message) => {
                 if let Ok(made) = replica::wire::snapshot::from_raft(message.get_snapshot()) {
                     self.discard_later(group, made.id);
@@ -236,7 +238,7 @@ impl Snapshots {
 }
 
 /// Tells Raft how a send went, whatever happens to the task.
-struct Report {
+struct SendGuard {
     hub: Snapshots,
     group: u32,
     to: u64,
@@ -244,7 +246,7 @@ struct Report {
     staged: bool,
 }
 
-impl Drop for Report {
+impl Drop for SendGuard {
     fn drop(&mut self) {
         self.hub.outgoing().remove(&self.id);
         self.hub.0.reader.segments().unpin(self.id);
@@ -252,6 +254,6 @@ impl Drop for Report {
         let outcome = if staged { "sent" } else { "failed" };
         metrics::counter!("postroad_snapshots_total", "outcome" => outcome).increment(1);
         self.hub
-            .tell(self.group, SnapshotInput::Sent { to, id, staged });
+            .notify_raft(self.group, SnapshotInput::Sent { to, id, staged });
     }
 }

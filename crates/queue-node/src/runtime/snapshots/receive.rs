@@ -5,11 +5,11 @@ use bytes::Bytes;
 use proto::v1;
 use proto::v1::snapshot_chunk::What;
 use raft::eraftpb::{Message, MessageType};
-use replica::node::{Made, SnapshotInput};
-use replica::snapshot::{Checker, Places, Staged};
+use replica::node::{SnapshotInput, SnapshotMeta};
+use replica::snapshot::{SnapshotDecoder, SnapshotIndex, StagedSnapshot};
 use tokio::sync::mpsc;
 use tonic::Streaming;
-use wal::DiskUse;
+use wal::DiskUsage;
 
 use super::{INCOMING_MAX, Incoming, Snapshots};
 
@@ -17,20 +17,20 @@ use super::{INCOMING_MAX, Incoming, Snapshots};
 const CHUNKS_AHEAD: usize = 2;
 
 /// How long the sender may be silent.
-const SILENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Free octets of the disk that a snapshot leaves beside what it needs.
 const SPARE_BYTES: u64 = 1 << 20;
 
 /// Takes a group's place among those that are received; gives it back if nothing came of it.
-struct Place {
+struct IncomingSlot {
     hub: Snapshots,
     group: u32,
     id: u64,
     keep: bool,
 }
 
-impl Drop for Place {
+impl Drop for IncomingSlot {
     fn drop(&mut self) {
         if !self.keep {
             metrics::counter!("postroad_snapshots_total", "outcome" => "refused").increment(1);
@@ -49,16 +49,16 @@ impl Snapshots {
         frame: v1::PeerFrame,
         mut chunks: Streaming<v1::SnapshotChunk>,
     ) -> Result<(), String> {
-        let (group, message, made) = announced(frame)?;
+        let (group, message, made) = parse_first_frame(frame)?;
         let refused = |text: String| format!("group {group}: {text}");
-        let mut place = self.place(group, &made).map_err(refused)?;
+        let mut place = self.reserve_slot(group, &made).map_err(refused)?;
         let staged = self.0.staging.begin(group, made.id);
         let staged = staged.map_err(|e| refused(format!("nothing can be staged: {e}")))?;
         let (to, octets) = mpsc::channel(CHUNKS_AHEAD);
         let (hub, id) = (self.clone(), made.id);
         let writing = tokio::task::spawn_blocking(move || hub.stage(group, id, staged, octets));
         loop {
-            let next = tokio::time::timeout(SILENCE, chunks.message()).await;
+            let next = tokio::time::timeout(IDLE_TIMEOUT, chunks.message()).await;
             let next = next.map_err(|_| refused("the sender fell silent".to_owned()))?;
             let chunk = next.map_err(|status| refused(status.message().to_owned()))?;
             let Some(chunk) = chunk else { break };
@@ -76,11 +76,11 @@ impl Snapshots {
         tracing::info!(group, index = made.index, octets, "a snapshot is staged");
         metrics::counter!("postroad_snapshots_total", "outcome" => "received").increment(1);
         place.keep = true;
-        self.tell(group, SnapshotInput::Staged(message));
+        self.notify_raft(group, SnapshotInput::Staged(message));
         Ok(())
     }
 
-    fn place(&self, group: u32, made: &Made) -> Result<Place, String> {
+    fn reserve_slot(&self, group: u32, made: &SnapshotMeta) -> Result<IncomingSlot, String> {
         // Staged, and then in the log.
         let needed = made.body_bytes.saturating_mul(2) + SPARE_BYTES;
         let mut incoming = self.incoming();
@@ -95,18 +95,18 @@ impl Snapshots {
         }
         let others = incoming
             .values()
-            .map(|it| it.needed.saturating_sub(it.octets))
+            .map(|it| it.required_bytes.saturating_sub(it.staged_bytes))
             .sum();
-        has_room(&self.0.health.disk(), needed, others)?;
+        check_disk_space(&self.0.health.disk(), needed, others)?;
         let id = made.id;
         let it = Incoming {
             id,
-            octets: 0,
-            needed,
+            staged_bytes: 0,
+            required_bytes: needed,
             is_discarded: false,
         };
         incoming.insert(group, it);
-        Ok(Place {
+        Ok(IncomingSlot {
             hub: self.clone(),
             group,
             id,
@@ -119,14 +119,14 @@ impl Snapshots {
         &self,
         group: u32,
         id: u64,
-        mut staged: Staged,
+        mut staged: StagedSnapshot,
         mut octets: mpsc::Receiver<Bytes>,
     ) -> Result<u64, String> {
         let helper = self.helper();
-        let mut checker = Checker::new(id);
-        let mut places = Places::default();
+        let mut checker = SnapshotDecoder::new(id);
+        let mut places = SnapshotIndex::default();
         while let Some(chunk) = octets.blocking_recv() {
-            if helper.must_end() {
+            if helper.should_stop() {
                 return Err("this node ends".to_owned());
             }
             let mut rest = chunk.clone();
@@ -134,7 +134,7 @@ impl Snapshots {
                 match checker.next(&mut rest) {
                     Ok(Some(record)) => {
                         let read = (chunk.len() - rest.len()) as u64;
-                        places.add(&record, staged.octets + read);
+                        places.add(&record, staged.bytes_written + read);
                     }
                     Ok(None) => break,
                     Err(damage) => return Err(format!("the snapshot is damaged: {damage}")),
@@ -145,22 +145,22 @@ impl Snapshots {
             metrics::counter!("postroad_snapshot_bytes_total", "direction" => "received")
                 .increment(chunk.len() as u64);
             if let Some(it) = self.incoming().get_mut(&group) {
-                it.octets = staged.octets;
+                it.staged_bytes = staged.bytes_written;
             }
         }
         let whole = checker.finish();
         whole.map_err(|damage| format!("the snapshot is damaged: {damage}"))?;
-        let (octets, path) = (staged.octets, staged.path.clone());
+        let (octets, path) = (staged.bytes_written, staged.path.clone());
         let durable = staged.finish();
         durable.map_err(|e| format!("it cannot be made durable: {e}"))?;
-        let expected_digests = places.verify(&path, || helper.must_end());
+        let expected_digests = places.verify(&path, || helper.should_stop());
         expected_digests.map_err(|e| e.to_string())?;
         Ok(octets)
     }
 }
 
 /// Whether a snapshot of `needed` octets can be staged and installed beside others, which will take `others` more.
-fn has_room(disk: &DiskUse, needed: u64, others: u64) -> Result<(), String> {
+fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), String> {
     // Nothing was measured yet.
     if disk.limit == 0 {
         return Ok(());
@@ -181,7 +181,7 @@ fn has_room(disk: &DiskUse, needed: u64, others: u64) -> Result<(), String> {
 }
 
 /// The group, the message for Raft, and what it says of the snapshot.
-fn announced(frame: v1::PeerFrame) -> Result<(u32, Message, Made), String> {
+fn parse_first_frame(frame: v1::PeerFrame) -> Result<(u32, Message, SnapshotMeta), String> {
     let from = frame.from_node;
     let mut messages = frame.messages.into_iter();
     let (Some(wire), None) = (messages.next(), messages.next()) else {
@@ -203,33 +203,33 @@ fn announced(frame: v1::PeerFrame) -> Result<(u32, Message, Made), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{DiskUse, has_room};
+    use super::{DiskUsage, check_disk_space};
 
     const MIB: u64 = 1 << 20;
 
     /// Without the reserve, a snapshot was staged whole, found no segment when it was installed, and the node closed and opened again
     /// to try the same.
     #[test]
-    fn room_for_a_snapshot_is_beside_the_reserved_segments_and_other_snapshots() {
-        let disk = DiskUse {
+    fn space_check_counts_reserve_and_other_snapshots() {
+        let disk = DiskUsage {
             limit: 2048 * MIB,
             used: 1024 * MIB,
             reserved: 256 * MIB,
-            ..DiskUse::default()
+            ..DiskUsage::default()
         };
-        assert_eq!(has_room(&disk, 768 * MIB, 0), Ok(()));
-        let refused = has_room(&disk, 769 * MIB, 0).unwrap_err();
+        assert_eq!(check_disk_space(&disk, 768 * MIB, 0), Ok(()));
+        let refused = check_disk_space(&disk, 769 * MIB, 0).unwrap_err();
         assert!(
             refused.starts_with("no room for its snapshot: 1025 MiB are needed (256 MiB"),
             "{refused}"
         );
-        assert_eq!(has_room(&disk, 468 * MIB, 300 * MIB), Ok(()));
-        assert!(has_room(&disk, 468 * MIB, 301 * MIB).is_err());
-        assert!(has_room(&disk, u64::MAX, u64::MAX).is_err());
+        assert_eq!(check_disk_space(&disk, 468 * MIB, 300 * MIB), Ok(()));
+        assert!(check_disk_space(&disk, 468 * MIB, 301 * MIB).is_err());
+        assert!(check_disk_space(&disk, u64::MAX, u64::MAX).is_err());
     }
 
     #[test]
-    fn a_disk_that_was_not_measured_yet_refuses_nothing() {
-        assert_eq!(has_room(&DiskUse::default(), u64::MAX, 0), Ok(()));
+    fn space_check_passes_before_first_measurement() {
+        assert_eq!(check_disk_space(&DiskUsage::default(), u64::MAX, 0), Ok(()));
     }
 }

@@ -10,7 +10,7 @@ use proto::v1::peer_client::PeerClient;
 use proto::v1::snapshot_chunk::What;
 use queue::control::node_of;
 use raft::eraftpb::Message;
-use replica::collect::read_whole;
+use replica::collect::read_verified_body;
 use replica::node::SnapshotInput;
 use replica::snapshot::{CHUNK_BYTES, Encoder};
 use replica::state::{Export, StoreError};
@@ -18,31 +18,31 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use wal::{Location, LogReader};
 
-use super::{Report, Snapshots};
+use super::{SendGuard, Snapshots};
 use crate::runtime::Helper;
 
 /// Octets a second that one snapshot takes at most: the disk and the network belong to mail first.
 const BYTES_PER_SECOND: u64 = 200_000_000;
 
 /// A connection that stands, and takes nothing for so long, is given up; so is an answer that does not come.
-const STALL: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Octets a second at which a receiver compares its bodies with what edges took, at least, once it has them all: for so long
-/// its answer may take beyond [`STALL`].
-const VERIFIED_PER_SECOND: u64 = 32_000_000;
+/// its answer may take beyond [`STALL_TIMEOUT`].
+const VERIFY_BYTES_PER_SECOND: u64 = 32_000_000;
 
 /// How often it is looked at whether anything moves.
-const LOOK: Duration = Duration::from_secs(1);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long connecting may take.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Chunks ahead of the HTTP/2 window.
 const CHUNKS_AHEAD: usize = 2;
 
 /// Sends one snapshot and reports.
-pub(super) async fn send(hub: Snapshots, mut report: Report, message: Message) {
-    let begun = Instant::now();
+pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message) {
+    let started = Instant::now();
     let (group, node, id) = (report.group, node_of(report.to), report.id);
     let taken = {
         let mut outgoing = hub.outgoing();
@@ -62,7 +62,7 @@ pub(super) async fn send(hub: Snapshots, mut report: Report, message: Message) {
     match outcome {
         Ok(()) => {
             report.staged = true;
-            let took = begun.elapsed();
+            let took = started.elapsed();
             tracing::info!(
                 group,
                 node,
@@ -100,7 +100,7 @@ async fn stream(
     frame.messages = replica::wire::raft::to_wire(group, message)
         .into_iter()
         .collect();
-    let connecting = tokio::time::timeout(CONNECT, route.connect()).await;
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, route.connect()).await;
     let channel = connecting.map_err(|_| "no connection within 5 s".to_owned())??;
     let mut client =
         PeerClient::new(channel).max_encoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
@@ -114,23 +114,23 @@ async fn stream(
         reader: hub.0.reader.clone(),
         helper: hub.helper(),
         sent: sent.clone(),
-        begun: Instant::now(),
-        left: 0,
+        started: Instant::now(),
+        bytes_sent: 0,
         encoder: Encoder::default(),
-        moved: Arc::default(),
+        chunks_sent: Arc::default(),
     };
-    let moved = producer.moved.clone();
+    let moved = producer.chunks_sent.clone();
     let producing = tokio::task::spawn_blocking(move || producer.run(id, &export));
     let mut call = std::pin::pin!(client.snapshot(ReceiverStream::new(chunks)));
     let (mut last, mut since) = (0, Instant::now());
     let answer = loop {
         tokio::select! {
             answer = &mut call => break answer,
-            () = tokio::time::sleep(LOOK) => {
+            () = tokio::time::sleep(PROGRESS_CHECK_INTERVAL) => {
                 let now = moved.load(Ordering::Relaxed);
                 if now != last {
                     (last, since) = (now, Instant::now());
-                } else if since.elapsed() >= patience(producing.is_finished(), sent) {
+                } else if since.elapsed() >= stall_timeout(producing.is_finished(), sent) {
                     return Err(format!("nothing moved for {:.0?}", since.elapsed()));
                 }
             }
@@ -145,30 +145,33 @@ async fn stream(
     }
     // What went wrong here explains what went wrong there.
     match producing.await {
-        Ok(Err(Broken::Here(error))) => Err(error),
+        Ok(Err(ProducerError::Local(error))) => Err(error),
         _ => Err(refusal),
     }
 }
 
 /// How long nothing may move.
-fn patience(all_is_sent: bool, sent: &AtomicU64) -> Duration {
+fn stall_timeout(all_is_sent: bool, sent: &AtomicU64) -> Duration {
     match all_is_sent {
-        true => STALL + Duration::from_secs(sent.load(Ordering::Relaxed) / VERIFIED_PER_SECOND),
-        false => STALL,
+        true => {
+            STALL_TIMEOUT
+                + Duration::from_secs(sent.load(Ordering::Relaxed) / VERIFY_BYTES_PER_SECOND)
+        }
+        false => STALL_TIMEOUT,
     }
 }
 
 /// Why rows and bodies stopped.
-enum Broken {
+enum ProducerError {
     /// Something failed on this side.
-    Here(String),
+    Local(String),
     /// The other side takes no more, and says why.
     There,
 }
 
-impl From<StoreError> for Broken {
-    fn from(error: StoreError) -> Broken {
-        Broken::Here(error.to_string())
+impl From<StoreError> for ProducerError {
+    fn from(error: StoreError) -> ProducerError {
+        ProducerError::Local(error.to_string())
     }
 }
 
@@ -181,25 +184,25 @@ struct Producer {
     helper: Helper,
     sent: Arc<AtomicU64>,
     /// For the throttle.
-    begun: Instant,
-    left: u64,
+    started: Instant,
+    bytes_sent: u64,
     encoder: Encoder,
     /// Chunks so far.
-    moved: Arc<AtomicU64>,
+    chunks_sent: Arc<AtomicU64>,
 }
 
 impl Producer {
-    fn run(mut self, id: u64, export: &Export) -> Result<(), Broken> {
+    fn run(mut self, id: u64, export: &Export) -> Result<(), ProducerError> {
         export.rows(|table, key, value| {
             self.encoder.row(table, key, value);
-            self.send_if_long()
+            self.send_if_chunk_full()
         })?;
         export.bodies(|body| {
             let data = self.data(body.index, body.location)?;
             self.encoder
                 .body(body.index, body.extents, body.bytes, &data);
             self.sent.fetch_add(body.bytes, Ordering::Relaxed);
-            self.send_if_long()
+            self.send_if_chunk_full()
         })?;
         self.encoder.end(id);
         let last = self.encoder.take();
@@ -208,22 +211,22 @@ impl Producer {
 
     /// What this disk does not give back comes from another replica, and is mended: else no replica could ever be filled
     /// from here. No segment of it is recycled while it is pinned, so one that is not there is damage as well.
-    fn data(&self, index: u64, location: Location) -> Result<Bytes, Broken> {
-        let read = read_whole(&self.reader, location, self.group, index);
+    fn data(&self, index: u64, location: Location) -> Result<Bytes, ProducerError> {
+        let read = read_verified_body(&self.reader, location, self.group, index);
         let error = match read {
             Ok(body) => return Ok(body.data),
             Err(error) => error,
         };
         let mender = &self.hub.0.mender;
-        let instead = mender.body_instead_blocking(self.group, index, location, &error);
+        let instead = mender.fetch_body_blocking(self.group, index, location, &error);
         instead.map_err(|why| {
             let text = format!("the body of entry {index} cannot be read: {why}");
             tracing::error!(group = self.group, text, "a snapshot is not complete");
-            Broken::Here(text)
+            ProducerError::Local(text)
         })
     }
 
-    fn send_if_long(&mut self) -> Result<(), Broken> {
+    fn send_if_chunk_full(&mut self) -> Result<(), ProducerError> {
         if self.encoder.len() < CHUNK_BYTES {
             return Ok(());
         }
@@ -231,21 +234,21 @@ impl Producer {
         self.send(chunk)
     }
 
-    fn send(&mut self, records: Bytes) -> Result<(), Broken> {
-        if self.helper.must_end() {
-            return Err(Broken::Here("this node ends".to_owned()));
+    fn send(&mut self, records: Bytes) -> Result<(), ProducerError> {
+        if self.helper.should_stop() {
+            return Err(ProducerError::Local("this node ends".to_owned()));
         }
         let octets = records.len() as u64;
         let what = Some(What::Records(records));
         let sent = self.to.blocking_send(v1::SnapshotChunk { what });
-        sent.map_err(|_| Broken::There)?;
-        self.moved.fetch_add(1, Ordering::Relaxed);
+        sent.map_err(|_| ProducerError::There)?;
+        self.chunks_sent.fetch_add(1, Ordering::Relaxed);
         metrics::counter!("postroad_snapshot_bytes_total", "direction" => "sent").increment(octets);
         self.hub
-            .tell(self.group, SnapshotInput::Progress { octets });
-        self.left += octets;
-        let due = Duration::from_secs_f64(self.left as f64 / BYTES_PER_SECOND as f64);
-        std::thread::sleep(due.saturating_sub(self.begun.elapsed()));
+            .notify_raft(self.group, SnapshotInput::Progress { octets });
+        self.bytes_sent += octets;
+        let due = Duration::from_secs_f64(self.bytes_sent as f64 / BYTES_PER_SECOND as f64);
+        std::thread::sleep(due.saturating_sub(self.started.elapsed()));
         Ok(())
     }
 }

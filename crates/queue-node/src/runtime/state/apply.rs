@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use leader::Ticket;
-use leader::{LeaderContext, Out};
+use leader::{LeaderContext, LeaderOutput};
 use queue::Effect;
 use replica::node::Committed;
 use replica::state::GroupState;
@@ -16,7 +16,7 @@ use crate::event::RaftEvent;
 
 impl StateThread {
     /// Applies entries in order, and tells whoever waited for them.
-    pub(super) fn committed(
+    pub(super) fn apply_committed(
         &mut self,
         group: u32,
         tickets: Vec<(u64, Ticket)>,
@@ -36,13 +36,13 @@ impl StateThread {
             };
             control.tickets(tickets);
             for entry in entries {
-                let context = self.context(group, &entry);
+                let context = self.read_command(group, &entry);
                 if self.health.stopped().is_some() {
                     return;
                 }
                 control.apply(&entry, context, &self.directory, &self.health);
                 if self.health.stopped().is_some() {
-                    self.to.raft.send(RaftEvent::Stop);
+                    self.mailboxes.raft.send(RaftEvent::Stop);
                 }
                 if let Some(members) = self.control_conf.remove(&entry.index) {
                     control.members_changed(replica::wire::members::to_bytes(&members));
@@ -56,7 +56,7 @@ impl StateThread {
             shard.tickets.extend(tickets);
             // Once for all of them: reading the clock for each was a tenth of this thread's time.
             let now = Instant::now();
-            let mut out = Out::default();
+            let mut out = LeaderOutput::default();
             let first = shard.rows.applied().0 + 1;
             let mut events = EventBatch::new(&self.history, group, shard.leader.is_some());
             for entry in entries {
@@ -68,9 +68,9 @@ impl StateThread {
             }
             shard.tickets = shard.tickets.split_off(&(last + 1));
             self.shards.insert(group, shard);
-            self.send(group, out);
+            self.dispatch_output(group, out);
         }
-        let _ = self.to.applied.send((group, last));
+        let _ = self.mailboxes.applied.send((group, last));
     }
 
     fn apply(
@@ -80,7 +80,7 @@ impl StateThread {
         entry: &Committed,
         now: Instant,
         events: &mut EventBatch,
-        out: &mut Out,
+        out: &mut LeaderOutput,
     ) {
         // An entry that could not be read or understood stopped this node: what follows it must not be applied, and
         // nothing is flushed any more.
@@ -89,12 +89,12 @@ impl StateThread {
         }
         let mut effects = Vec::new();
         if entry.kind == EntryKind::Normal {
-            let context = self.context(group, entry);
+            let context = self.read_command(group, entry);
             if self.health.stopped().is_some() {
                 return;
             }
             if !context.is_empty() {
-                match replica::wire::log::decode_with_offset(&context, self.known) {
+                match replica::wire::log::decode_with_offset(&context, self.supported_version) {
                     Ok((facts, offset_ms)) => {
                         let offset = leader::ClockOffset(offset_ms);
                         effects = events.apply(&mut shard.rows, entry.index, &facts, offset);
@@ -105,14 +105,14 @@ impl StateThread {
                              the program version that the rest of the cluster runs",
                             entry.index
                         );
-                        self.health.stop_for_good(&text);
-                        self.to.raft.send(RaftEvent::Stop);
+                        self.health.stop_permanently(&text);
+                        self.mailboxes.raft.send(RaftEvent::Stop);
                         return;
                     }
                 }
             }
         }
-        account(&mut shard.rows, entry.index, entry.location, &effects);
+        track_body_locations(&mut shard.rows, entry.index, entry.location, &effects);
         shard.rows.set_applied(entry.index, entry.term);
         if let Some(members) = shard.conf.remove(&entry.index) {
             shard
@@ -149,7 +149,7 @@ impl StateThread {
         effects: &[Effect],
     ) -> Option<Vec<u8>> {
         let (from, rows) = effects.iter().find_map(|effect| match effect {
-            Effect::DigestWanted { from, rows } => Some((from, *rows)),
+            Effect::DigestRequested { from, rows } => Some((from, *rows)),
             _ => None,
         })?;
         let start = Instant::now();
@@ -158,16 +158,18 @@ impl StateThread {
         // A row that could not be read stops this replica in any case.
         if shard.rows.error().is_none() {
             let own = self.directory.own();
-            let judgement = self.directory.digested(group, index, own, found.digest.0);
-            if self.health.judge(group, &judgement) {
-                self.to.raft.send(RaftEvent::Stop);
+            let judgement = self
+                .directory
+                .record_digest(group, index, own, found.digest.0);
+            if self.health.handle_digest_comparison(group, &judgement) {
+                self.mailboxes.raft.send(RaftEvent::Stop);
             }
         }
         Some(found.next)
     }
 
     /// The command of an entry: as handed over, or read from the log when the cache has let it go (after a restart).
-    pub(super) fn context(&self, group: u32, entry: &Committed) -> Bytes {
+    pub(super) fn read_command(&self, group: u32, entry: &Committed) -> Bytes {
         if let Some(context) = &entry.context {
             return context.clone();
         }
@@ -185,8 +187,8 @@ impl StateThread {
                     "entry {} of group {group} cannot be read back: {error}",
                     entry.index
                 );
-                self.health.stop_for_good(&text);
-                self.to.raft.send(RaftEvent::Stop);
+                self.health.stop_permanently(&text);
+                self.mailboxes.raft.send(RaftEvent::Stop);
                 Bytes::new()
             }
         }
@@ -194,7 +196,12 @@ impl StateThread {
 }
 
 /// Which bodies live in which segment: local to this replica, so it is not the state machine's business.
-pub fn account(rows: &mut GroupState, index: u64, location: Option<Location>, effects: &[Effect]) {
+pub fn track_body_locations(
+    rows: &mut GroupState,
+    index: u64,
+    location: Option<Location>,
+    effects: &[Effect],
+) {
     for effect in effects {
         match effect {
             Effect::BodyKept(extent) if extent.index == index => {

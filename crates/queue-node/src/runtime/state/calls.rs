@@ -5,19 +5,19 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use leader::StreamId;
-use leader::{Leader, LeaderContext, Out, Pending, Routed};
+use leader::{Leader, LeaderContext, LeaderOutput, PendingHeaderRead, RouteAction};
 use proto::v1::lease_request::What as LeaseRequest;
 use replica::state::GroupState;
 
 use super::StateThread;
 use super::replies::Reply;
-use crate::event::{AppendCall, LeaseCall, Question, SettleCall};
+use crate::event::{AppendCall, LeaseCall, SettleCall, ShardRequest};
 use crate::runtime::questions;
 
 impl StateThread {
-    pub(super) fn appends(&mut self, calls: Vec<AppendCall>) {
+    pub(super) fn handle_appends(&mut self, calls: Vec<AppendCall>) {
         let now = Instant::now();
-        let mut out: BTreeMap<u32, Out> = BTreeMap::new();
+        let mut out: BTreeMap<u32, LeaderOutput> = BTreeMap::new();
         for call in calls {
             let group = call.shard + 1;
             if call.shard >= self.shard_count {
@@ -44,14 +44,14 @@ impl StateThread {
                 out,
             };
             let request = self.replies.add(Reply::Append(call.reply));
-            leader.append(call.what, request, full, &mut cx);
+            leader.append(call.kind, request, full, &mut cx);
         }
         for (group, out) in out {
-            self.send(group, out);
+            self.dispatch_output(group, out);
         }
     }
 
-    pub(super) fn settles(&mut self, calls: Vec<SettleCall>) {
+    pub(super) fn handle_settles(&mut self, calls: Vec<SettleCall>) {
         for call in calls {
             let group = call.shard + 1;
             let leads = self.shards.get(&group).is_some_and(|s| s.leader.is_some());
@@ -85,9 +85,9 @@ impl StateThread {
         };
         let Some(what) = request.what else { return };
         match self.streams.route(id, what) {
-            Routed::Done => {}
-            Routed::Request(shard, what) => self.lease_of(id, shard, what),
-            Routed::Hint(sessions, hint) => {
+            RouteAction::Done => {}
+            RouteAction::Request(shard, what) => self.handle_shard_lease_request(id, shard, what),
+            RouteAction::Hint(sessions, hint) => {
                 for (shard, session) in sessions {
                     self.with_leader(shard + 1, |leader, cx| leader.hint(session, &hint, cx.now));
                 }
@@ -95,20 +95,25 @@ impl StateThread {
         }
     }
 
-    pub(super) fn lease_of(&mut self, id: StreamId, shard: u32, what: LeaseRequest) {
+    pub(super) fn handle_shard_lease_request(
+        &mut self,
+        id: StreamId,
+        shard: u32,
+        what: LeaseRequest,
+    ) {
         let group = shard.saturating_add(1);
         if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
             let leader_address = self.directory.leader_address(group);
             let not_leader = proto::v1::NotLeader { leader_address };
             let not_leader = proto::v1::lease_event::What::NotLeader(not_leader);
-            let mut out = Out::default();
+            let mut out = LeaderOutput::default();
             out.event(id, shard, not_leader);
             return self.replies.deliver(&mut out);
         }
         self.with_leader(group, |leader, cx| leader.lease_request(id, what, cx));
     }
 
-    pub(super) fn ask(&mut self, question: Question) {
+    pub(super) fn handle_query(&mut self, question: ShardRequest) {
         let group = question.shard().saturating_add(1);
         let address = self.directory.leader_address(group);
         let shard = self.shards.get_mut(&group);
@@ -124,12 +129,12 @@ impl StateThread {
             time,
         };
         match question {
-            Question::OfTenant(tenant, asked) => {
+            ShardRequest::OfTenant(tenant, asked) => {
                 if let Some(act) = questions::tenant::answer(&tenant, *asked, rows, &live) {
-                    self.ask(act);
+                    self.handle_query(act);
                 }
             }
-            Question::Act(request, reply) => {
+            ShardRequest::Act(request, reply) => {
                 let id = self.replies.add(Reply::Act(reply));
                 self.with_leader(group, |leader, cx| leader.act(id, &request, cx));
             }
@@ -138,10 +143,10 @@ impl StateThread {
     }
 
     /// A header block was read. Where no leader is left to go on, nobody knows what came of the request behind it.
-    pub(super) fn header_read(&mut self, pending: Pending, header: &Bytes) {
+    pub(super) fn header_read(&mut self, pending: PendingHeaderRead, header: &Bytes) {
         let group = pending.group(self.shard_count);
         if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
-            if let Pending::Settle(_, request) = pending {
+            if let PendingHeaderRead::Settle(_, request) = pending {
                 self.replies.forget(request);
             }
             return;
@@ -163,7 +168,7 @@ impl StateThread {
         let Some(leader) = &mut shard.leader else {
             return false;
         };
-        let mut out = Out::default();
+        let mut out = LeaderOutput::default();
         let mut cx = LeaderContext {
             rows: &mut shard.rows,
             streams: &mut self.streams,
@@ -172,7 +177,7 @@ impl StateThread {
             out: &mut out,
         };
         f(leader, &mut cx);
-        self.send(group, out);
+        self.dispatch_output(group, out);
         true
     }
 }

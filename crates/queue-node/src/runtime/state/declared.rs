@@ -3,50 +3,50 @@
 
 use std::time::{Duration, Instant};
 
-use leader::{LeaderContext, Out};
+use leader::{LeaderContext, LeaderOutput};
 
 use super::StateThread;
 
 /// A node that begins leads without what is declared after this time: who declares nothing, or cannot be reached, must not stop the
 /// mail, and clients ask again for longer than this.
-const UNTOLD_MAX: Duration = Duration::from_secs(5);
+const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The leaders of a node that begins wait for what is declared.
 #[derive(Debug, Default)]
-pub struct Untold {
+pub struct ConfigWait {
     /// Until then; `None`: the node has led nothing yet. After a power failure the others may come minutes later, and nobody could
     /// tell it anything before.
     until: Option<Instant>,
 }
 
-impl Untold {
-    /// It was `told`, or has waited for long enough since it first `leads`.
-    fn is_over(&mut self, told: bool, leads: bool, now: Instant) -> bool {
+impl ConfigWait {
+    /// It was `has_config`, or has waited for long enough since it first `leads`.
+    fn is_over(&mut self, has_config: bool, leads: bool, now: Instant) -> bool {
         if leads {
-            self.until.get_or_insert(now + UNTOLD_MAX);
+            self.until.get_or_insert(now + CONFIG_WAIT_TIMEOUT);
         }
-        told || self.until.is_some_and(|until| now >= until)
+        has_config || self.until.is_some_and(|until| now >= until)
     }
 }
 
 impl StateThread {
     /// Takes over what is declared; it counts for what is decided from now on.
-    pub(super) fn follow_declared(&mut self) {
+    pub(super) fn apply_config_changes(&mut self) {
         // Looked at first: whoever tells it has told the retry times before.
-        let told = self.untold.is_some() && self.report_settings.borrow().is_some();
-        self.follow_retry();
-        self.follow_told();
-        let Some(untold) = &mut self.untold else {
+        let has_config = self.config_wait.is_some() && self.report_settings.borrow().is_some();
+        self.update_retry_policy();
+        self.update_report_settings();
+        let Some(untold) = &mut self.config_wait else {
             return;
         };
         let leads = self.shards.values().any(|shard| shard.leader.is_some());
-        if untold.is_over(told, leads, Instant::now()) {
-            self.untold = None;
-            self.begin_leaders();
+        if untold.is_over(has_config, leads, Instant::now()) {
+            self.config_wait = None;
+            self.start_waiting_leaders();
         }
     }
 
-    fn follow_retry(&mut self) {
+    fn update_retry_policy(&mut self) {
         // Nobody tells any more: what was told stays.
         if !self.retry.has_changed().unwrap_or(false) {
             return;
@@ -61,7 +61,7 @@ impl StateThread {
         leaders.for_each(|leader| leader.set_retry(retry));
     }
 
-    fn follow_told(&mut self) {
+    fn update_report_settings(&mut self) {
         if !self.report_settings.has_changed().unwrap_or(false) {
             return;
         }
@@ -74,14 +74,14 @@ impl StateThread {
     }
 
     /// Those that waited for what is declared.
-    fn begin_leaders(&mut self) {
+    fn start_waiting_leaders(&mut self) {
         let mut outs = Vec::new();
         for (group, shard) in &mut self.shards {
             let Some(leader) = &mut shard.leader else {
                 continue;
             };
             let applied = shard.rows.applied().1;
-            let mut out = Out::default();
+            let mut out = LeaderOutput::default();
             let mut cx = LeaderContext {
                 rows: &mut shard.rows,
                 streams: &mut self.streams,
@@ -89,11 +89,11 @@ impl StateThread {
                 now: Instant::now(),
                 out: &mut out,
             };
-            leader.go_on(applied, &mut cx);
+            leader.policy_ready(applied, &mut cx);
             outs.push((*group, out));
         }
         for (group, out) in outs {
-            self.send(group, out);
+            self.dispatch_output(group, out);
         }
     }
 }
@@ -104,14 +104,14 @@ mod tests {
 
     /// The time was over before the other nodes came, and the first mail was taken by times that nobody declared.
     #[test]
-    fn what_is_declared_is_waited_for_from_when_a_node_leads() {
-        let (mut untold, begun) = (Untold::default(), Instant::now());
-        let late = begun + 60 * UNTOLD_MAX;
+    fn config_wait_starts_when_node_first_leads() {
+        let (mut untold, begun) = (ConfigWait::default(), Instant::now());
+        let late = begun + 60 * CONFIG_WAIT_TIMEOUT;
         assert!(!untold.is_over(false, false, late));
         assert!(!untold.is_over(false, true, late));
         assert!(untold.is_over(true, true, late));
         // Who leads no more and leads again does not begin to wait anew.
-        assert!(!untold.is_over(false, false, late + UNTOLD_MAX / 2));
-        assert!(untold.is_over(false, true, late + UNTOLD_MAX));
+        assert!(!untold.is_over(false, false, late + CONFIG_WAIT_TIMEOUT / 2));
+        assert!(untold.is_over(false, true, late + CONFIG_WAIT_TIMEOUT));
     }
 }

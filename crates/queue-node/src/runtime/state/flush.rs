@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use leader::Out;
+use leader::LeaderOutput;
 use queue::control::group_of;
-use replica::state::{Flushed, StoreError};
+use replica::state::{CompletedFlush, StoreError};
 
-use super::{FLUSH_BYTES, FLUSH_EVERY, StateThread};
+use super::{FLUSH_BYTES, FLUSH_INTERVAL, StateThread};
 use crate::event::{LogEvent, RaftEvent, StateEvent};
 use crate::runtime::Health;
 
@@ -20,17 +20,17 @@ impl StateThread {
         {
             return;
         }
-        self.next_flush = now + FLUSH_EVERY;
+        self.next_flush = now + FLUSH_INTERVAL;
         // A group that is left out keeps the pins of all: whose they are is not known.
         if self.installing.is_empty() {
             self.moved.freeze();
         }
         let Some(flush) = self.freeze() else {
             // Nothing changed since, but a follower may have caught up: the log may end later by now.
-            return self.tell_what_is_durable();
+            return self.publish_durable_state();
         };
         self.flushing = true;
-        let state = self.to.state.clone();
+        let state = self.mailboxes.state.clone();
         let history = self.history.clone();
         // One flush at a time; the thread lives as long as the flush.
         let spawned = self.helpers.spawn("flush", move |_| {
@@ -41,7 +41,7 @@ impl StateThread {
             // The frozen rows went with it: recovery replays them.
             self.health
                 .reopen(&format!("no thread for the flush of the metadata: {error}"));
-            self.to.raft.send(RaftEvent::Stop);
+            self.mailboxes.raft.send(RaftEvent::Stop);
         }
     }
 
@@ -55,13 +55,13 @@ impl StateThread {
             .store
             .freeze(groups.filter(|rows| !installing.contains_key(&group_of(rows.group()))))?;
         if self.installing.is_empty() {
-            self.mending.append(&mut self.mended);
+            self.flushing_repair_pins.append(&mut self.repair_pins);
         }
         Some(flush)
     }
 
     /// What the log may let go, by the last flush that is durable.
-    pub(super) fn tell_what_is_durable(&mut self) {
+    pub(super) fn publish_durable_state(&mut self) {
         // First what lives, then what may be truncated: the log thread releases a segment by both, and what was
         // truncated by this flush must not meet what lived at the flush before.
         let (live, applied) = (self.store.segments_live(), self.store.all_applied());
@@ -78,25 +78,27 @@ impl StateThread {
         let control = control.map(|control| (queue::control::CONTROL_GROUP, control.replica()));
         for (group, replica) in shards.chain(control) {
             let applied = self.store.durable_applied(replica);
-            self.to.raft.send(RaftEvent::Durable { group, applied });
+            self.mailboxes
+                .raft
+                .send(RaftEvent::Durable { group, applied });
         }
     }
 
-    pub(super) fn flushed(&mut self, result: Result<Flushed, StoreError>) -> bool {
+    pub(super) fn flushed(&mut self, result: Result<CompletedFlush, StoreError>) -> bool {
         self.flushing = false;
         match result {
             Ok(flushed) => {
                 let shards = self.shards.values_mut().map(|s| &mut s.rows);
                 let control = self.control.as_mut().map(|control| control.rows());
-                self.store.flushed(flushed, shards.chain(control));
-                self.tell_what_is_durable();
-                if !self.mending.is_empty() {
-                    let pins = std::mem::take(&mut self.mending);
+                self.store.finish_flush(flushed, shards.chain(control));
+                self.publish_durable_state();
+                if !self.flushing_repair_pins.is_empty() {
+                    let pins = std::mem::take(&mut self.flushing_repair_pins);
                     let _ = self.log.send(LogEvent::Unpin(pins));
                 }
                 if let Ok(bytes) = self.store.disk_bytes() {
                     let bytes = bytes + self.snapshots.staged_bytes();
-                    let _ = self.log.send(LogEvent::OtherBytes(bytes));
+                    let _ = self.log.send(LogEvent::MetadataBytes(bytes));
                 }
                 self.begin_installs();
                 true
@@ -108,17 +110,17 @@ impl StateThread {
     /// The store refuses writes after a failed one. For want of space the replica node closes, and opens again in 5 s; else it
     /// stops for good. `false`: for good.
     pub(super) fn store_failed(&self, what: &str, error: &StoreError) -> bool {
-        let reopens = give_up(&self.health, what, error);
-        self.to.raft.send(RaftEvent::Stop);
+        let reopens = stop_or_reopen(&self.health, what, error);
+        self.mailboxes.raft.send(RaftEvent::Stop);
         reopens
     }
 
     pub(super) fn finish(mut self) {
-        let mut out = Out::default();
+        let mut out = LeaderOutput::default();
         for (group, shard) in &mut self.shards {
             if let Some(leader) = shard.leader.take() {
                 let address = self.directory.leader_address(*group);
-                leader.ended(&address, &mut self.streams, &mut out);
+                leader.step_down(&address, &mut self.streams, &mut out);
             }
         }
         self.replies.deliver(&mut out);
@@ -134,11 +136,11 @@ impl StateThread {
     }
 }
 
-fn give_up(health: &Health, what: &str, error: &StoreError) -> bool {
+fn stop_or_reopen(health: &Health, what: &str, error: &StoreError) -> bool {
     let reason = format!("{what}: {error}");
     match error {
         StoreError::NoSpace(_) => health.reopen(&reason),
-        _ => health.stop_for_good(&reason),
+        _ => health.stop_permanently(&reason),
     }
     matches!(error, StoreError::NoSpace(_))
 }
@@ -149,9 +151,9 @@ mod tests {
 
     /// A full disk stopped a node for good when it was given a replica, or gave one up.
     #[test]
-    fn a_store_without_space_is_opened_again_and_one_that_failed_is_not() {
+    fn store_reopens_after_no_space_but_not_after_fatal_error() {
         let (full, failed) = (Health::new(), Health::new());
-        assert!(give_up(
+        assert!(stop_or_reopen(
             &full,
             "a replica of group 3 cannot be made",
             &StoreError::NoSpace("no space left on device".to_owned())
@@ -160,7 +162,11 @@ mod tests {
         let reason = full.stopped().expect("it closes");
         assert!(reason.contains("a replica of group 3"), "{reason}");
         let error = StoreError::Fatal("input/output error".to_owned());
-        assert!(!give_up(&failed, "a replica is not given up", &error));
+        assert!(!stop_or_reopen(
+            &failed,
+            "a replica is not given up",
+            &error
+        ));
         assert!(failed.stopped().is_some() && !failed.wants_reopen());
     }
 }

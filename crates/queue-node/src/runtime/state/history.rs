@@ -15,7 +15,7 @@ pub(super) struct EventBatch {
     shard: u32,
     leads: bool,
     /// The history is on. This is read once, so that a batch has all its events or is not recorded.
-    keeps: bool,
+    history_enabled: bool,
     events: Vec<Event>,
 }
 
@@ -24,7 +24,7 @@ impl EventBatch {
         Self {
             shard: group - 1,
             leads,
-            keeps: history.is_on(),
+            history_enabled: history.is_on(),
             events: Vec::new(),
         }
     }
@@ -37,7 +37,7 @@ impl EventBatch {
         facts: &LogEntry,
         offset: ClockOffset,
     ) -> Vec<Effect> {
-        if self.keeps || (self.leads && has_unknown_recipient(&facts.command)) {
+        if self.history_enabled || (self.leads && has_unknown_recipient(&facts.command)) {
             let first = self.events.len();
             let effects =
                 queue::apply_with_events(rows, self.shard, index, facts, &mut self.events);
@@ -56,7 +56,7 @@ impl EventBatch {
         if self.leads {
             history.forward_bounces(&self.events);
         }
-        if self.keeps {
+        if self.history_enabled {
             history.record(self.shard, applied, self.events);
         } else {
             history.omit(self.shard, *applied.end());
@@ -74,10 +74,10 @@ fn convert_to_wall_time(event: &mut Event, offset: ClockOffset) {
         _ => {}
     }
     // The offset may have been another when the message was accepted. Its id is in wall time.
-    let drawn_ms = event.message.timestamp_ms();
+    let id_time_ms = event.message.timestamp_ms();
     event.accepted_ms = wall(event.accepted_ms);
-    if event.accepted_ms.abs_diff(drawn_ms) > ACCEPTED_WITHIN_MS {
-        event.accepted_ms = drawn_ms.min(event.time_ms);
+    if event.accepted_ms.abs_diff(id_time_ms) > ACCEPTED_WITHIN_MS {
+        event.accepted_ms = id_time_ms.min(event.time_ms);
     }
 }
 
@@ -98,9 +98,9 @@ mod tests {
         const T: u64 = 1_760_000_000_000;
         const GAP: u64 = 30 * 86_400_000;
         // One message from before a gap that did not count, and one from after it.
-        for (drawn_ms, accepted_ms) in [(T, T), (T + GAP, T + GAP + 5)] {
+        for (id_time_ms, accepted_ms) in [(T, T), (T + GAP, T + GAP + 5)] {
             let mut event = Event {
-                message: mail::Ulid::from_parts(drawn_ms, 1),
+                message: mail::Ulid::from_parts(id_time_ms, 1),
                 time_ms: T + 100,
                 accepted_ms: T + 5,
                 detail: Detail::Attempt(events::Attempt {

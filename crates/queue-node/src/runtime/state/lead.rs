@@ -2,20 +2,20 @@
 
 use std::time::Instant;
 
-use leader::{Environment, Leader, LeaderConfig, LeaderContext, Out};
+use leader::{Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput};
 
-use super::{PUBLISH_EVERY, StateThread, slept_ms};
+use super::{PUBLISH_INTERVAL, StateThread, slept_ms};
 use crate::clock::wall_ms;
 use crate::event::RaftEvent;
 
 impl StateThread {
-    pub(super) fn role(&mut self, group: u32, leads: bool, term: u64) {
+    pub(super) fn handle_role_change(&mut self, group: u32, leads: bool, term: u64) {
         let now = Instant::now();
         let own_ms = wall_ms();
-        let others = self.directory.walls(group, now);
+        let others = self.directory.peer_wall_clocks(group, now);
         if group == queue::control::CONTROL_GROUP {
             if let Some(control) = &mut self.control {
-                control.role(leads, term, own_ms);
+                control.on_role_change(leads, term, own_ms);
             }
             return;
         }
@@ -42,13 +42,13 @@ impl StateThread {
             term,
             policy: self.policy.clone(),
             applied: shard.rows.applied().0,
-            waits: self.untold.is_some(),
+            awaits_policy: self.config_wait.is_some(),
             seed: self.seed,
             tickets: self.tickets.clone(),
         };
         let mut leader = Leader::elected(config, own_ms, &others, now);
-        let mut out = Out::default();
-        if self.untold.is_none() && shard.rows.applied().1 == term {
+        let mut out = LeaderOutput::default();
+        if self.config_wait.is_none() && shard.rows.applied().1 == term {
             leader.begin(&mut LeaderContext {
                 rows: &mut shard.rows,
                 streams: &mut self.streams,
@@ -58,7 +58,7 @@ impl StateThread {
             });
         }
         shard.leader = Some(leader);
-        self.send(group, out);
+        self.dispatch_output(group, out);
     }
 
     /// This node's leader of a group, if there is one, is none any more: whoever waits for it asks the next one.
@@ -70,8 +70,11 @@ impl StateThread {
         let Some(leader) = shard.leader.take() else {
             return;
         };
-        let (address, mut out) = (self.directory.leader_address(group), Out::default());
-        leader.ended(&address, &mut self.streams, &mut out);
+        let (address, mut out) = (
+            self.directory.leader_address(group),
+            LeaderOutput::default(),
+        );
+        leader.step_down(&address, &mut self.streams, &mut out);
         self.streams.leader_changed(group - 1, &mut out);
         self.replies.deliver(&mut out);
     }
@@ -83,7 +86,7 @@ impl StateThread {
             let Some(leader) = &mut shard.leader else {
                 continue;
             };
-            let mut out = Out::default();
+            let mut out = LeaderOutput::default();
             let mut cx = LeaderContext {
                 rows: &mut shard.rows,
                 streams: &mut self.streams,
@@ -93,41 +96,43 @@ impl StateThread {
             };
             let environment = Environment {
                 slept_ms: slept,
-                members_know: self
+                voters_supported_version: self
                     .directory
-                    .members_know(*group)
-                    .min(self.directory.allowed())
-                    .min(self.known),
+                    .min_voter_version(*group)
+                    .min(self.directory.allowed_version())
+                    .min(self.supported_version),
             };
             leader.run(environment, &mut cx);
             outs.push((*group, out));
             if leader.is_clock_check_due(now) {
-                leader.check_clock(wall, &self.directory.walls(*group, now), now);
+                leader.check_clock(wall, &self.directory.peer_wall_clocks(*group, now), now);
             }
             agreed_ms = leader.wall_ms(now);
         }
         for (group, out) in outs {
-            self.send(group, out);
+            self.dispatch_output(group, out);
         }
         if let Some(control) = &mut self.control {
-            let know = self.directory.members_know(queue::control::CONTROL_GROUP);
-            let proposals = control.run(now, wall_ms(), know.min(self.known));
+            let know = self
+                .directory
+                .min_voter_version(queue::control::CONTROL_GROUP);
+            let proposals = control.run(now, wall_ms(), know.min(self.supported_version));
             self.propose_control(proposals);
         }
         if now >= self.next_publish {
-            self.next_publish = now + PUBLISH_EVERY;
+            self.next_publish = now + PUBLISH_INTERVAL;
             self.directory.set_cluster_time(agreed_ms);
             self.directory.publish();
         }
     }
 
     /// Brings what a leader gave out to where it goes.
-    pub(super) fn send(&mut self, group: u32, mut out: Out) {
+    pub(super) fn dispatch_output(&mut self, group: u32, mut out: LeaderOutput) {
         self.replies.deliver(&mut out);
         if !out.proposals.is_empty() {
             let replies = self.replies.at_commit(out.at_commit);
             let proposals = out.proposals;
-            self.to.raft.put(RaftEvent::Propose {
+            self.mailboxes.raft.put(RaftEvent::Propose {
                 group,
                 proposals,
                 replies,

@@ -15,7 +15,7 @@ mod records;
 mod replies;
 mod snapshot;
 
-pub use apply::account;
+pub use apply::track_body_locations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,26 +26,26 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use super::control::{Control, ControlSettings};
-use super::recover::State;
+use super::recover::RecoveredState;
 use crate::config::{Config, Error};
 use crate::directory::Directory;
 use crate::event::{LogEvent, Mailboxes, RaftEvent, StateEvent};
 use leader::ReportSettings;
 use leader::Ticket;
-use leader::{BodyCache, Leader, Out, Policy, Streams};
+use leader::{BodyCache, Leader, LeaderOutput, Policy, Streams};
 use replica::node::Membership;
 use replica::state::{GroupState, Store};
 use replica::storage::CacheBudget;
 use wal::LogReader;
 
 /// Events taken from the mailbox before leaders run: what one burst brings shares entries.
-const BURST: usize = 4096;
+const MAX_EVENTS_PER_BATCH: usize = 4096;
 
 /// The state is flushed this often, or when it holds [`FLUSH_BYTES`]: what a restart replays at most, and how long a
 /// message must live before its rows reach the metadata store.
-const FLUSH_EVERY: Duration = Duration::from_secs(2);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// See [`FLUSH_EVERY`]; octets, estimated.
+/// See [`FLUSH_INTERVAL`]; octets, estimated.
 const FLUSH_BYTES: usize = 64 << 20;
 
 /// Octets of bodies of young messages, for handouts and reports. They are the very octets that the Raft entry cache
@@ -53,10 +53,10 @@ const FLUSH_BYTES: usize = 64 << 20;
 const BODY_CACHE_BYTES: usize = 48 << 20;
 
 /// How often cluster time is published to clients.
-const PUBLISH_EVERY: Duration = Duration::from_secs(5);
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest sleep without events.
-const IDLE: Duration = Duration::from_millis(500);
+const MAX_IDLE_SLEEP: Duration = Duration::from_millis(500);
 
 /// One shard on this node.
 pub struct Shard {
@@ -93,13 +93,13 @@ pub struct StateThread {
     /// Changes of the control group's members that came with an entry not yet applied.
     pub control_conf: BTreeMap<u64, Membership>,
     /// The version of the placement that a replica was made for, by what the log calls it.
-    pub made_at: BTreeMap<u32, u64>,
+    pub placement_versions: BTreeMap<u32, u64>,
     /// See [`replica::node::Limits::silent_ticks`].
     pub silent_ticks: u64,
     /// Groups whose replica is on its way out.
     pub leaving: BTreeSet<u32>,
     /// Replicas that this node had, by what the log calls them: they must not come back.
-    pub gone: BTreeSet<u32>,
+    pub removed_replicas: BTreeSet<u32>,
     /// Those of them whose rows are still to be removed.
     pub to_sweep: BTreeSet<u32>,
     pub sweeping: bool,
@@ -111,8 +111,8 @@ pub struct StateThread {
     pub streams: Streams,
     pub replies: replies::Replies,
     pub bodies: BodyCache,
-    pub mail: Receiver<StateEvent>,
-    pub to: Mailboxes,
+    pub inbox: Receiver<StateEvent>,
+    pub mailboxes: Mailboxes,
     pub log: Sender<LogEvent>,
     pub reader: LogReader,
     pub headers: Sender<super::questions::HeaderRead>,
@@ -124,25 +124,25 @@ pub struct StateThread {
     /// The same.
     pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
     /// Leaders wait for it; `None`: it came, or was waited for.
-    pub untold: Option<declared::Untold>,
+    pub config_wait: Option<declared::ConfigWait>,
     pub seed: u64,
     /// Versions of the state machine that this program says it knows.
-    pub known: u32,
+    pub supported_version: u32,
     pub tickets: Arc<AtomicU64>,
     pub snapshots: super::Snapshots,
     pub helpers: super::Helpers,
     /// Groups whose rows are being replaced by a snapshot; with it until that has begun.
-    pub installing: BTreeMap<u32, Option<replica::node::Made>>,
+    pub installing: BTreeMap<u32, Option<replica::node::SnapshotMeta>>,
     /// Replicas that are gone for Raft while a snapshot is still being written into them: by group, the peer id.
-    pub parted: BTreeMap<u32, u64>,
+    pub removed_during_install: BTreeMap<u32, u64>,
     pub flushing: bool,
     /// The collector's moves.
-    pub moved: moved::Moved,
+    pub moved: moved::PendingRelocations,
     pub next_flush: Instant,
     pub next_publish: Instant,
     /// Pins of bodies that were mended since the last freeze, and before it.
-    pub mended: Vec<u64>,
-    pub mending: Vec<u64>,
+    pub repair_pins: Vec<u64>,
+    pub flushing_repair_pins: Vec<u64>,
 }
 
 impl StateThread {
@@ -155,7 +155,7 @@ impl StateThread {
         reason = "the parts of a node meet here, once"
     )]
     pub fn new(
-        state: State,
+        state: RecoveredState,
         config: &Config,
         mail: Receiver<StateEvent>,
         to: Mailboxes,
@@ -182,14 +182,14 @@ impl StateThread {
         for (group, rows) in &state.shards {
             check_version(*group, rows, config.state_machine)?;
             // After a restart, clients must not take the cluster for one without suppressions until the control group has a leader.
-            directory.set_allowed(queue::Rows::shard(rows).version_in_force());
+            directory.set_allowed_version(queue::Rows::shard(rows).version_in_force());
         }
         let now = Instant::now();
         Ok(StateThread {
             snapshots,
             helpers,
             installing: BTreeMap::new(),
-            parted: BTreeMap::new(),
+            removed_during_install: BTreeMap::new(),
             store: state.store,
             history,
             shards: state
@@ -200,11 +200,11 @@ impl StateThread {
             control,
             control_settings,
             control_conf: BTreeMap::new(),
-            made_at: state.made_at,
+            placement_versions: state.placement_versions,
             silent_ticks: config.retention.silent_ticks(),
             leaving: BTreeSet::new(),
-            to_sweep: state.gone.clone(),
-            gone: state.gone,
+            to_sweep: state.removed_replicas.clone(),
+            removed_replicas: state.removed_replicas,
             sweeping: false,
             cleaning: false,
             to_clean: false,
@@ -213,8 +213,8 @@ impl StateThread {
             streams: Streams::default(),
             replies: replies::Replies::default(),
             bodies: BodyCache::new(BODY_CACHE_BYTES),
-            mail,
-            to,
+            inbox: mail,
+            mailboxes: to,
             log,
             reader,
             headers,
@@ -226,57 +226,57 @@ impl StateThread {
             },
             retry: config.retry.clone(),
             report_settings: config.report_settings.clone(),
-            untold: Some(declared::Untold::default())
+            config_wait: Some(declared::ConfigWait::default())
                 .filter(|_| config.report_settings.borrow().is_none()),
             seed: rand::random(),
-            known: config.state_machine,
+            supported_version: config.state_machine,
             tickets,
             flushing: false,
-            moved: moved::Moved::new(collect),
-            next_flush: now + FLUSH_EVERY,
+            moved: moved::PendingRelocations::new(collect),
+            next_flush: now + FLUSH_INTERVAL,
             next_publish: now,
-            mended: Vec::new(),
-            mending: Vec::new(),
+            repair_pins: Vec::new(),
+            flushing_repair_pins: Vec::new(),
         })
     }
 
     /// Runs until told to stop.
     pub fn run(mut self) {
-        self.clean();
+        self.start_cleanup();
         loop {
             let now = Instant::now();
             let wake = self.next_wake(now);
-            let mut more = match self.mail.recv_timeout(wake.saturating_duration_since(now)) {
-                Ok(event) => self.take(event),
+            let mut more = match self.inbox.recv_timeout(wake.saturating_duration_since(now)) {
+                Ok(event) => self.handle_event(event),
                 Err(RecvTimeoutError::Timeout) => true,
                 Err(RecvTimeoutError::Disconnected) => false,
             };
-            for _ in 0..BURST {
-                let Ok(event) = self.mail.try_recv() else {
+            for _ in 0..MAX_EVENTS_PER_BATCH {
+                let Ok(event) = self.inbox.try_recv() else {
                     break;
                 };
-                more &= self.take(event);
+                more &= self.handle_event(event);
             }
             if !more {
                 return self.finish();
             }
-            self.follow_declared();
+            self.apply_config_changes();
             self.run_leaders();
             // The proposals of all leaders at once: they share one write.
-            self.to.raft.work();
+            self.mailboxes.raft.work();
             self.flush_if_due();
             self.sweep_if_due();
             if let Some(error) = self.shards.values().find_map(|s| s.rows.error()) {
                 self.health
-                    .stop_for_good(&format!("the metadata store failed: {error}"));
-                self.to.raft.send(RaftEvent::Stop);
+                    .stop_permanently(&format!("the metadata store failed: {error}"));
+                self.mailboxes.raft.send(RaftEvent::Stop);
                 return;
             }
         }
     }
 
     fn next_wake(&mut self, now: Instant) -> Instant {
-        let mut wake = now + IDLE;
+        let mut wake = now + MAX_IDLE_SLEEP;
         if !self.flushing {
             wake = wake.min(self.next_flush);
         }
@@ -289,24 +289,28 @@ impl StateThread {
     }
 
     /// Takes an event; `false` ends the thread.
-    fn take(&mut self, event: StateEvent) -> bool {
+    fn handle_event(&mut self, event: StateEvent) -> bool {
         match event {
             StateEvent::Committed {
                 group,
                 tickets,
                 entries,
-            } => self.committed(group, tickets, entries),
-            StateEvent::Failed { group, ticket, why } => {
+            } => self.apply_committed(group, tickets, entries),
+            StateEvent::Failed {
+                group,
+                ticket,
+                reason: why,
+            } => {
                 let address = self.directory.leader_address(group);
                 if group == queue::control::CONTROL_GROUP {
                     if let Some(control) = &mut self.control {
-                        control.failed(ticket);
+                        control.on_proposal_failed(ticket);
                     }
                 } else if let Some(leader) =
                     self.shards.get_mut(&group).and_then(|s| s.leader.as_mut())
                 {
-                    let mut out = Out::default();
-                    leader.failed(ticket, why, &address, &mut out);
+                    let mut out = LeaderOutput::default();
+                    leader.fail_proposal(ticket, why, &address, &mut out);
                     self.replies.deliver(&mut out);
                 }
             }
@@ -314,7 +318,7 @@ impl StateThread {
                 group,
                 leader,
                 term,
-            } => self.role(group, leader, term),
+            } => self.handle_role_change(group, leader, term),
             StateEvent::ConfChanged {
                 group,
                 index,
@@ -326,30 +330,30 @@ impl StateThread {
                     self.control_conf.insert(index, members);
                 }
             }
-            StateEvent::Appends(calls) => self.appends(calls),
-            StateEvent::Settles(calls) => self.settles(calls),
+            StateEvent::Appends(calls) => self.handle_appends(calls),
+            StateEvent::Settles(calls) => self.handle_settles(calls),
             StateEvent::Lease(stream, call) => self.lease(stream, call),
-            StateEvent::Ask(question) => self.ask(question),
+            StateEvent::Ask(question) => self.handle_query(question),
             StateEvent::Records(group, call) => self.records_call(group, call),
             StateEvent::HeaderRead(pending, header) => self.header_read(pending, &header),
             StateEvent::Unreadable(what) => {
                 let (group, id) = (what.shard + 1, what.id);
-                if !self.with_leader(group, |leader, cx| leader.unreadable(what, cx)) {
-                    self.streams.give_back(id.stream, id.bytes);
+                if !self.with_leader(group, |leader, cx| leader.handle_unreadable_body(what, cx)) {
+                    self.streams.refund(id.stream, id.bytes);
                 }
             }
-            StateEvent::Orders(orders) => self.orders(orders),
-            StateEvent::Destroyed { group, peer } => self.destroyed(group, peer),
-            StateEvent::Needed { group } => self.needed(group),
-            StateEvent::Heard { node, report } => {
+            StateEvent::Orders(orders) => self.apply_orders(orders),
+            StateEvent::Destroyed { group, peer } => self.finish_removal(group, peer),
+            StateEvent::Needed { group } => self.cancel_removal(group),
+            StateEvent::NodeReport { node, report } => {
                 if let Some(control) = &mut self.control {
-                    control.heard(node, report, Instant::now());
+                    control.on_node_report(node, report, Instant::now());
                 }
             }
             StateEvent::Members(call) => self.members_call(call),
             StateEvent::Put(call) => self.put_call(call),
             StateEvent::Swept(result) => self.swept(result),
-            StateEvent::Cleaned(result) => self.cleaned(result),
+            StateEvent::Cleaned(result) => self.cleanup_finished(result),
             StateEvent::Moved { moves, hurry } => self.relocate(moves, hurry),
             StateEvent::LocateBody {
                 group,
@@ -360,7 +364,7 @@ impl StateThread {
                 let found = rows.and_then(|rows| Some((rows.group(), rows.locate(index)?)));
                 let _ = reply.send(found);
             }
-            StateEvent::Mended {
+            StateEvent::BodyRepaired {
                 replica,
                 index,
                 from,
@@ -369,7 +373,7 @@ impl StateThread {
             } => {
                 // A body that was settled or collected meanwhile needs none of it; its pin goes with the next flush too.
                 self.move_row(replica, index, from, to);
-                self.mended.push(pin);
+                self.repair_pins.push(pin);
             }
             StateEvent::Snapshot { group, work } => self.snapshot(group, work),
             StateEvent::Flushed(result) => return self.flushed(result),
@@ -380,12 +384,12 @@ impl StateThread {
 }
 
 /// Whether this program knows the version of the state machine that a group has come to.
-fn check_version(group: u32, rows: &GroupState, known: u32) -> Result<(), Error> {
+fn check_version(group: u32, rows: &GroupState, supported_version: u32) -> Result<(), Error> {
     let in_force = queue::Rows::shard(rows).version_in_force();
-    match in_force <= known {
+    match in_force <= supported_version {
         true => Ok(()),
         false => Err(Error::Recovered(format!(
-            "group {group} has come to version {in_force} of the state machine, and this program knows those up to {known}: \
+            "group {group} has come to version {in_force} of the state machine, and this program knows those up to {supported_version}: \
              start the version of postroad that ran here before, or a newer one"
         ))),
     }

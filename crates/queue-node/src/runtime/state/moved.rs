@@ -6,15 +6,15 @@ use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use queue::control::group_of;
-use replica::collect::{CollectEvent, Moves};
-use replica::state::SegmentLive;
+use replica::collect::{CollectEvent, MoveBatch};
+use replica::state::SegmentLiveData;
 use wal::Location;
 
 use super::StateThread;
 use crate::event::LogEvent;
 
 /// Moves on their way to be durable.
-pub struct Moved {
+pub struct PendingRelocations {
     collect: Sender<CollectEvent>,
     /// Pins of moves since the last freeze.
     waiting: Vec<u64>,
@@ -25,10 +25,10 @@ pub struct Moved {
     frozen: u64,
 }
 
-impl Moved {
+impl PendingRelocations {
     /// None yet.
-    pub fn new(collect: Sender<CollectEvent>) -> Moved {
-        Moved {
+    pub fn new(collect: Sender<CollectEvent>) -> PendingRelocations {
+        PendingRelocations {
             collect,
             waiting: Vec::new(),
             flushing: Vec::new(),
@@ -46,7 +46,7 @@ impl Moved {
     }
 
     /// It is durable. The log thread has heard what lives by it, so the pins may go.
-    pub(super) fn durable(&mut self, log: &Sender<LogEvent>, live: BTreeMap<u64, SegmentLive>) {
+    pub(super) fn durable(&mut self, log: &Sender<LogEvent>, live: BTreeMap<u64, SegmentLiveData>) {
         if !self.flushing.is_empty() {
             let _ = log.send(LogEvent::Unpin(std::mem::take(&mut self.flushing)));
         }
@@ -56,13 +56,13 @@ impl Moved {
 }
 
 impl StateThread {
-    pub(super) fn relocate(&mut self, moves: Moves, hurry: bool) {
+    pub(super) fn relocate(&mut self, moves: MoveBatch, flush_now: bool) {
         for it in moves.moves {
             self.move_row(it.replica, it.index, it.from, it.to);
         }
         self.moved.waiting.push(moves.pin);
         self.moved.last = moves.number;
-        if hurry {
+        if flush_now {
             self.next_flush = Instant::now();
         }
     }

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use leader::GroupOrder;
-use leader::placement::{Hosted, ReplicaChange, replica_change};
+use leader::placement::{HostedReplica, ReplicaChange, replica_change};
 use queue::control::Placement;
 use queue::control::{log_group, node_of, peer_of};
 use replica::node::{Group, GroupConfig, Plan};
 use replica::storage::GroupLog;
 use wal::HardState;
 
-use super::super::control::{Control, not_leader, put_elsewhere};
-use super::super::recover::first_members;
+use super::super::control::{Control, not_leader, redirect_put};
+use super::super::recover::initial_membership;
 use super::{Shard, StateThread};
 use crate::config::Error;
 use crate::event::{LogEvent, MembersCall, PutCall, RaftEvent, StateEvent};
@@ -19,25 +19,25 @@ use crate::event::{LogEvent, MembersCall, PutCall, RaftEvent, StateEvent};
 impl StateThread {
     /// Takes what the control group's leader says of all groups. It comes again and again, so nothing is remembered of it
     /// but what it makes.
-    pub(super) fn orders(&mut self, orders: Vec<GroupOrder>) {
+    pub(super) fn apply_orders(&mut self, orders: Vec<GroupOrder>) {
         let own = self.directory.own();
         let mut plans = Vec::new();
         for order in orders {
-            let hosted = self.replica(order.group).map(|replica| Hosted {
+            let hosted = self.replica(order.group).map(|replica| HostedReplica {
                 peer: peer_of(own, replica),
-                made_at: self.made_at.get(&replica).copied().unwrap_or(0),
+                created_at_version: self.placement_versions.get(&replica).copied().unwrap_or(0),
                 leaving: self.leaving.contains(&order.group),
             });
-            match replica_change(own, &order, hosted, &self.gone) {
+            match replica_change(own, &order, hosted, &self.removed_replicas) {
                 Some(ReplicaChange::Create(peer)) => self.create(peer, &order),
                 Some(ReplicaChange::Destroy(peer)) => self.destroy(order.group, peer),
                 None => {}
             }
-            if self.hosted(order.group).is_some() {
+            if self.local_peer_id(order.group).is_some() {
                 plans.push((order.group, plan(&order.placement)));
             }
         }
-        self.to.raft.put(RaftEvent::Plans(plans));
+        self.mailboxes.raft.put(RaftEvent::Plans(plans));
     }
 
     /// What the log and the metadata call this node's replica of a group.
@@ -49,7 +49,7 @@ impl StateThread {
     }
 
     /// The peer id of this node's replica of a group.
-    fn hosted(&self, group: u32) -> Option<u64> {
+    fn local_peer_id(&self, group: u32) -> Option<u64> {
         let replica = self.replica(group)?;
         Some(peer_of(self.directory.own(), replica))
     }
@@ -60,10 +60,10 @@ impl StateThread {
             voters: order.first.iter().copied().collect(),
             ..Placement::default()
         };
-        match self.make(group, peer, &first, order.placement.version) {
+        match self.create_empty_replica(group, peer, &first, order.placement.version) {
             Ok(made) => {
                 tracing::info!(group, peer, "this node is given a replica");
-                self.to.raft.send(RaftEvent::Create(Box::new(made)));
+                self.mailboxes.raft.send(RaftEvent::Create(Box::new(made)));
             }
             Err(Error::Store(error)) => {
                 self.store_failed(
@@ -72,17 +72,17 @@ impl StateThread {
                 );
             }
             Err(error) => {
-                self.health.stop_for_good(&format!(
+                self.health.stop_permanently(&format!(
                     "a replica of group {group} cannot be made: {error}"
                 ));
-                self.to.raft.send(RaftEvent::Stop);
+                self.mailboxes.raft.send(RaftEvent::Stop);
             }
         }
     }
 
     /// An empty replica. What it begins with is what its group's log began with, in case that it gets the log from there; a
     /// snapshot brings the members of its own moment.
-    fn make(
+    fn create_empty_replica(
         &mut self,
         group: u32,
         peer: u64,
@@ -90,17 +90,17 @@ impl StateThread {
         version: u64,
     ) -> Result<Group, Error> {
         let replica = log_group(group, peer);
-        let members = first_members(first);
+        let members = initial_membership(first);
         let row = replica::wire::members::to_bytes(&members);
         self.store.create(replica, &row, version)?;
-        self.made_at.insert(replica, version);
+        self.placement_versions.insert(replica, version);
         let rows = self.store.group(replica)?;
         let voters = members.voters.iter().map(|peer| node_of(*peer)).collect();
         self.directory.set_voters(group, voters);
         let mut config = GroupConfig::new(group, peer, members);
         config.log_group = replica;
         config.limits.silent_ticks = self.silent_ticks;
-        config.brings_mail = replica::wire::log::brings_mail;
+        config.carries_mail = replica::wire::log::carries_mail;
         let log = GroupLog::new(self.budget.clone());
         let made = Group::new(config, log, HardState::default(), 0)?;
         if group == queue::control::CONTROL_GROUP {
@@ -115,12 +115,12 @@ impl StateThread {
 
     fn destroy(&mut self, group: u32, peer: u64) {
         if self.leaving.insert(group) {
-            self.to.raft.send(RaftEvent::Destroy { group, peer });
+            self.mailboxes.raft.send(RaftEvent::Destroy { group, peer });
         }
     }
 
     /// A leader counts on a replica that was to go.
-    pub(super) fn needed(&mut self, group: u32) {
+    pub(super) fn cancel_removal(&mut self, group: u32) {
         self.leaving.remove(&group);
         tracing::debug!(
             group,
@@ -129,8 +129,8 @@ impl StateThread {
     }
 
     /// The Raft thread has let a replica go: nothing of it comes any more, and nothing of it may come back.
-    pub(super) fn destroyed(&mut self, group: u32, peer: u64) {
-        if self.hosted(group) != Some(peer) {
+    pub(super) fn finish_removal(&mut self, group: u32, peer: u64) {
+        if self.local_peer_id(group) != Some(peer) {
             self.leaving.remove(&group);
             return;
         }
@@ -138,7 +138,7 @@ impl StateThread {
             // A helper writes into it: it goes when that has ended, and until then none takes its place.
             Some(None) => {
                 self.installing.insert(group, None);
-                self.parted.insert(group, peer);
+                self.removed_during_install.insert(group, peer);
                 return;
             }
             Some(Some(made)) => self.snapshots.discard(group, made.id),
@@ -151,7 +151,7 @@ impl StateThread {
         );
         self.leaving.remove(&group);
         let replica = log_group(group, peer);
-        if let Err(error) = self.store.bury(replica) {
+        if let Err(error) = self.store.mark_removed(replica) {
             self.store_failed(
                 &format!("the replica of group {group} cannot be given up"),
                 &error,
@@ -165,10 +165,10 @@ impl StateThread {
             self.history.retire(group - 1);
             self.shards.remove(&group);
         }
-        self.made_at.remove(&replica);
-        self.gone.insert(replica);
+        self.placement_versions.remove(&replica);
+        self.removed_replicas.insert(replica);
         self.to_sweep.insert(replica);
-        let _ = self.log.send(LogEvent::Gone(replica));
+        let _ = self.log.send(LogEvent::ReplicaRemoved(replica));
     }
 
     /// Removes the rows of replicas that are gone, on a helper thread, and not while a flush or a snapshot may still write some.
@@ -184,11 +184,11 @@ impl StateThread {
             return;
         };
         let sweep = self.store.sweep(replica);
-        self.tell_what_is_durable();
+        self.publish_durable_state();
         self.sweeping = true;
-        let state = self.to.state.clone();
+        let state = self.mailboxes.state.clone();
         let spawned = self.helpers.spawn("sweep", move |helper| {
-            let _ = state.send(StateEvent::Swept(sweep.run(|| helper.must_end())));
+            let _ = state.send(StateEvent::Swept(sweep.run(|| helper.should_stop())));
         });
         if let Err(error) = spawned {
             // The next start sweeps them.
@@ -222,7 +222,7 @@ impl StateThread {
         let proposal = match &mut self.control {
             Some(control) => control.put(call, leader),
             None => {
-                put_elsewhere(call, leader);
+                redirect_put(call, leader);
                 None
             }
         };
@@ -231,7 +231,7 @@ impl StateThread {
 
     pub(super) fn propose_control(&self, proposals: Vec<replica::node::Proposal>) {
         if !proposals.is_empty() {
-            self.to.raft.send(RaftEvent::Propose {
+            self.mailboxes.raft.send(RaftEvent::Propose {
                 group: queue::control::CONTROL_GROUP,
                 proposals,
                 replies: Vec::new(),

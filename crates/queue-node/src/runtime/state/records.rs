@@ -91,7 +91,7 @@ fn list_is_full(tenant: &str) -> v1::WriteRecordsResponse {
         outcome: v1::WriteRecordsOutcome::Full.into(),
         text: format!(
             "the suppression list of tenant {tenant} has reached its limit of {} MiB; remove entries first",
-            queue::LIST_OCTETS_MAX >> 20
+            queue::LIST_BYTES_MAX >> 20
         ),
         ..Default::default()
     }

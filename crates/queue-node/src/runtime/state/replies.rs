@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use leader::{Answer, Out};
+use leader::{Answer, LeaderOutput};
 use leader::{Outgoing, RequestId, StreamId, Ticket};
 use proto::v1;
 use tokio::sync::{mpsc::UnboundedSender, oneshot};
@@ -50,7 +50,7 @@ impl Replies {
     }
 
     /// Sends the answers and events that a leader gave out. Whoever has gone away asks again.
-    pub fn deliver(&mut self, out: &mut Out) {
+    pub fn deliver(&mut self, out: &mut LeaderOutput) {
         for (request, answer) in out.answers.drain(..) {
             match (self.waiting.remove(&request), answer) {
                 (Some(Reply::Append(reply)), Answer::Append(outcome, leader_address)) => {

@@ -1,10 +1,10 @@
 //! The state thread's part in snapshots: it gives out what is durable, and changes to rows that were installed.
 
-use replica::node::{Made, Membership, SnapshotInput};
-use replica::state::{Cleaner, GroupState, StoreError, Switched};
+use replica::node::{Membership, SnapshotInput, SnapshotMeta};
+use replica::state::{Cleaner, CompletedImport, GroupState, StoreError};
 
 use super::{Shard, StateThread};
-use crate::event::InstallFailed;
+use crate::event::InstallError;
 use crate::event::{LogEvent, RaftEvent, SnapshotWork, StateEvent};
 use crate::runtime::snapshots;
 
@@ -17,7 +17,9 @@ impl StateThread {
                     None
                 });
                 let input = SnapshotInput::Made { to, made };
-                self.to.raft.send(RaftEvent::Snapshot { group, input });
+                self.mailboxes
+                    .raft
+                    .send(RaftEvent::Snapshot { group, input });
             }
             SnapshotWork::Install(made) => {
                 self.installing.insert(group, Some(made));
@@ -29,8 +31,8 @@ impl StateThread {
 
     /// What the last flush made durable reaches as far as the log was truncated, so it is always recent enough; only a
     /// member that is younger than it must wait for the next flush.
-    fn make_snapshot(&mut self, group: u32, to: u64) -> Result<Option<Made>, StoreError> {
-        if !self.snapshots.may_make() {
+    fn make_snapshot(&mut self, group: u32, to: u64) -> Result<Option<SnapshotMeta>, StoreError> {
+        if !self.snapshots.can_create() {
             return Ok(None);
         }
         let Some(replica) = self.replica(group) else {
@@ -44,14 +46,14 @@ impl StateThread {
         if !contains(&members, to) {
             return Ok(None);
         }
-        let made = Made {
+        let made = SnapshotMeta {
             id: rand::random(),
             index: export.applied.0,
             term: export.applied.1,
             members,
             body_bytes: export.body_bytes,
         };
-        self.snapshots.made(made.id, export);
+        self.snapshots.register_outgoing(made.id, export);
         Ok(Some(made))
     }
 
@@ -73,7 +75,7 @@ impl StateThread {
                 continue;
             };
             let (hub, importer) = (self.snapshots.clone(), self.store.importer());
-            let (log, state) = (self.log.clone(), self.to.state.clone());
+            let (log, state) = (self.log.clone(), self.mailboxes.state.clone());
             let spawned = self.helpers.spawn("install", move |helper| {
                 let outcome =
                     snapshots::install(hub.staging(), helper, replica, &made, &importer, &log);
@@ -86,26 +88,31 @@ impl StateThread {
         }
     }
 
-    fn installed(&mut self, group: u32, made: &Made, outcome: Result<Switched, InstallFailed>) {
+    fn installed(
+        &mut self,
+        group: u32,
+        made: &SnapshotMeta,
+        outcome: Result<CompletedImport, InstallError>,
+    ) {
         self.installing.remove(&group);
-        if let Some(peer) = self.parted.remove(&group) {
+        if let Some(peer) = self.removed_during_install.remove(&group) {
             if let Ok(switched) = outcome {
                 // Its rows are to be found when they are removed.
-                self.store.switched(switched);
+                self.store.finish_import(switched);
             }
             self.snapshots.discard(group, made.id);
-            self.destroyed(group, peer);
+            self.finish_removal(group, peer);
             let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
             return;
         }
         let replaced = match outcome {
             Ok(switched) => {
                 let replica = switched.replica();
-                self.store.switched(switched);
+                self.store.finish_import(switched);
                 self.store.group(replica)
             }
-            Err(InstallFailed::Ends) => return,
-            Err(InstallFailed::Store(error)) => Err(error),
+            Err(InstallError::Ends) => return,
+            Err(InstallError::Store(error)) => Err(error),
             // Raft's memory has the snapshot already, the disk has the old state: a start goes on from that.
             Err(other) => return self.reopen(&format!("group {group}: {other}")),
         };
@@ -119,24 +126,26 @@ impl StateThread {
         tracing::info!(group, index = made.index, "a snapshot is installed");
         metrics::counter!("postroad_snapshots_total", "outcome" => "installed").increment(1);
         // First what lives, then the end of the pins: in this order nothing new is ever recycled.
-        self.tell_what_is_durable();
+        self.publish_durable_state();
         let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
         self.snapshots.discard(group, made.id);
         let input = SnapshotInput::Installed { index: made.index };
-        self.to.raft.send(RaftEvent::Snapshot { group, input });
-        self.clean();
+        self.mailboxes
+            .raft
+            .send(RaftEvent::Snapshot { group, input });
+        self.start_cleanup();
     }
 
     fn replace(&mut self, group: u32, rows: GroupState, index: u64) {
         if group != queue::control::CONTROL_GROUP {
-            let known = super::check_version(group, &rows, self.known);
+            let known = super::check_version(group, &rows, self.supported_version);
             self.end_leader(group);
             self.history.host(group - 1, index);
             self.shards.insert(group, Shard::new(rows));
             if let Err(error) = known {
                 // The rows are durable: a program that knows the version goes on with them.
-                self.health.stop_for_good(&error.to_string());
-                self.to.raft.send(RaftEvent::Stop);
+                self.health.stop_permanently(&error.to_string());
+                self.mailboxes.raft.send(RaftEvent::Stop);
             }
             return;
         }
@@ -145,22 +154,22 @@ impl StateThread {
             return;
         };
         if let Err(error) = control.replace(rows, &self.directory) {
-            self.health.stop_for_good(&format!(
+            self.health.stop_permanently(&format!(
                 "the control group's state in a snapshot cannot be understood: {error}; run the version of postroad that \
                  the other replicas run"
             ));
-            self.to.raft.send(RaftEvent::Stop);
+            self.mailboxes.raft.send(RaftEvent::Stop);
         }
     }
 
     fn reopen(&self, reason: &str) {
         self.health.reopen(reason);
-        self.to.raft.send(RaftEvent::Stop);
+        self.mailboxes.raft.send(RaftEvent::Stop);
     }
 
     /// Removes the rows that snapshots left behind, in a thread that began while nothing was installed. One at a time: what one
     /// has done is given out anew, and another that still has it on its list would take away what lives there by then.
-    pub(super) fn clean(&mut self) {
+    pub(super) fn start_cleanup(&mut self) {
         self.to_clean = true;
         if !self.installing.is_empty() || self.cleaning {
             return;
@@ -171,7 +180,7 @@ impl StateThread {
                 return tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");
             }
         };
-        let state = self.to.state.clone();
+        let state = self.mailboxes.state.clone();
         let spawned = self.helpers.spawn("clean", move |_| {
             let _ = state.send(StateEvent::Cleaned(cleaner.run()));
         });
@@ -179,10 +188,10 @@ impl StateThread {
         (self.cleaning, self.to_clean) = (spawned.is_ok(), false);
     }
 
-    pub(super) fn cleaned(&mut self, result: Result<(), replica::state::StoreError>) {
+    pub(super) fn cleanup_finished(&mut self, result: Result<(), replica::state::StoreError>) {
         self.cleaning = false;
         match result {
-            Ok(()) if self.to_clean => self.clean(),
+            Ok(()) if self.to_clean => self.start_cleanup(),
             Ok(()) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");

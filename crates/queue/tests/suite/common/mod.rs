@@ -100,7 +100,7 @@ pub fn report(id: Ulid) -> Report {
 
 /// A shard, entry after entry.
 #[derive(Clone, Default)]
-pub struct World {
+pub struct TestShard {
     pub rows: MemoryRows,
     pub index: u64,
     pub now: u64,
@@ -110,11 +110,11 @@ pub struct World {
     pub bodies: BTreeMap<(u64, u64), Extent>,
 }
 
-impl World {
-    pub fn new() -> World {
-        World {
+impl TestShard {
+    pub fn new() -> TestShard {
+        TestShard {
             now: START_MS,
-            ..World::default()
+            ..TestShard::default()
         }
     }
 
@@ -160,7 +160,7 @@ impl World {
             *left.entry(id.message).or_default() += 1;
             let count = counts.entry(item.destination.clone()).or_default();
             match &item.state {
-                State::Waiting { due: at } => {
+                ItemState::Waiting { due: at } => {
                     due.push(DueKey::new(
                         id,
                         item.class(&message),
@@ -174,7 +174,7 @@ impl World {
                     });
                     count.waiting += 1;
                 }
-                State::Leased { session, .. } => {
+                ItemState::Leased { session, .. } => {
                     assert!(
                         rows.sessions().get(session).is_some(),
                         "leased to nobody: {id:?}"
@@ -182,11 +182,11 @@ impl World {
                     inflight.push((*session, id));
                     count.leased += 1;
                 }
-                State::Held { .. } => {
+                ItemState::Held { .. } => {
                     held.push(id);
                     count.held += 1;
                 }
-                State::Settled => assert!(item.untold > 0, "{id:?} waits for no report"),
+                ItemState::Settled => assert!(item.unreported > 0, "{id:?} waits for no report"),
             }
             let mut untold = 0;
             let open = (0..item.recipients).filter(|number| {
@@ -197,14 +197,14 @@ impl World {
                         number: *number,
                     })
                     .expect("a recipient's row");
-                untold += u32::from(row.untold.is_some());
+                untold += u32::from(row.unreported_since.is_some());
                 !row.is_ended()
             });
-            let (open, settled) = (open.count(), item.state == State::Settled);
+            let (open, settled) = (open.count(), item.state == ItemState::Settled);
             // Once it is reported, the row of an expired recipient does not show that it ended: its item's state does.
             let open = if settled { 0 } else { open };
             assert_eq!(open, item.recipients_left as usize, "{id:?}");
-            assert_eq!(untold, item.untold, "{id:?}");
+            assert_eq!(untold, item.unreported, "{id:?}");
             assert_eq!(item.recipients_left == 0, settled, "{id:?}");
             let reported = reports.entry(id.message).or_default();
             *reported = (reported.0 + untold, reported.1 + u32::from(settled));
@@ -212,9 +212,9 @@ impl World {
         }
         for (id, (recipients, items)) in reports {
             let message = rows.messages().get(&id).expect("an item has a message");
-            let untold = message.untold.map(|u| (u.recipients, u.items));
+            let untold = message.pending_dsn.map(|u| (u.recipients, u.items));
             assert_eq!(untold, (recipients > 0).then_some((recipients, items)));
-            timers.extend(message.untold.map(|untold| TimerKey {
+            timers.extend(message.pending_dsn.map(|untold| TimerKey {
                 at: untold.due,
                 item: ItemId {
                     message: id,

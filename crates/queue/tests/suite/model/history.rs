@@ -3,16 +3,16 @@
 use events::Ledger;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use queue::{MemoryRows, Rows, State, apply, apply_with_events};
+use queue::{ItemState, MemoryRows, Rows, apply, apply_with_events};
 
 use super::{Model, Run, op, pause};
-use crate::common::World;
+use crate::common::TestShard;
 
 fn queued(rows: &mut MemoryRows) -> Ledger {
     let mut ledger = Ledger::default();
     for (id, row) in rows.recipients().range(None, usize::MAX) {
         let item = rows.items().get(&id.item).expect("a recipient has an item");
-        if !row.is_ended() && item.state != State::Settled {
+        if !row.is_ended() && item.state != ItemState::Settled {
             let item = (id.item.message, id.item.number);
             ledger
                 .open
@@ -33,7 +33,7 @@ proptest! {
 
     #[test]
     fn accepted_is_final_plus_waiting(ops in vec((op(), pause()), 1..60)) {
-        let mut run = Run { world: World::new(), model: Model::default() };
+        let mut run = Run { world: TestShard::new(), model: Model::default() };
         for (op, pause) in &ops {
             run.step(op, *pause);
         }
@@ -46,7 +46,7 @@ proptest! {
             prop_assert_eq!(&with, &without);
             for (number, event) in (0u32..).zip(&events[first..]) {
                 prop_assert_eq!((event.id.shard, event.id.index, event.id.number), (3, *index, number));
-                prop_assert_eq!(ledger.follow(event), Ok(()));
+                prop_assert_eq!(ledger.apply(event), Ok(()));
             }
             prop_assert_eq!(ledger.clone(), queued(&mut with));
         }

@@ -6,7 +6,7 @@ use mail::Ulid;
 use queue::*;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum ModelState {
     Waiting(u64),
     Leased(u64, u64),
     Held,
@@ -14,7 +14,7 @@ pub enum Place {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Fate {
+pub enum RecipientOutcome {
     Delivered,
     Failed,
     Dropped,
@@ -22,13 +22,13 @@ pub enum Fate {
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct ModelItem {
-    pub place: Place,
+    pub place: ModelState,
     pub open: BTreeSet<u32>,
     pub lost: u32,
     pub mark: Option<AdminAction>,
     pub noticed: bool,
     /// Recipients that failed, and whose sender was not told.
-    pub untold: BTreeSet<u32>,
+    pub unreported: BTreeSet<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ pub struct Model {
     /// Ids whose every recipient met its fate, with the time until which they must be remembered.
     pub finished: BTreeMap<Ulid, u64>,
     /// What became of each recipient, once for all.
-    pub fates: BTreeMap<(ItemId, u32), Fate>,
+    pub fates: BTreeMap<(ItemId, u32), RecipientOutcome>,
     /// Every message that was created, with its recipients.
     pub created: BTreeMap<Ulid, Vec<(ItemId, u32)>>,
     /// Ids that the state machine remembers of finished messages, before the entry: it may remember longer than it must.
@@ -70,23 +70,23 @@ pub struct Model {
 
 impl Model {
     /// Whether the sender of an item's message hears of failures by reports of their own.
-    fn hears(&self, id: ItemId) -> bool {
+    fn batches_failures(&self, id: ItemId) -> bool {
         let message = self.messages.get(&id.message);
-        let hears = message.is_some_and(|m| !m.report && !m.facts.return_path.is_empty());
+        let has_sender = message.is_some_and(|m| !m.report && !m.facts.return_path.is_empty());
         let item = self.items.get(&id);
         let dropped = item.is_some_and(|item| item.mark == Some(AdminAction::Drop));
-        self.version >= 4 && hears && !dropped
+        self.version >= 4 && has_sender && !dropped
     }
 
-    fn fate(&mut self, id: ItemId, recipient: u32, fate: Fate) {
-        let told = self.hears(id) && fate == Fate::Failed;
+    fn fate(&mut self, id: ItemId, recipient: u32, fate: RecipientOutcome) {
+        let needs_report = self.batches_failures(id) && fate == RecipientOutcome::Failed;
         if self
             .items
             .get_mut(&id)
             .is_some_and(|item| item.open.remove(&recipient))
         {
-            if let Some(item) = self.items.get_mut(&id).filter(|_| told) {
-                item.untold.insert(recipient);
+            if let Some(item) = self.items.get_mut(&id).filter(|_| needs_report) {
+                item.unreported.insert(recipient);
             }
             assert_eq!(
                 self.fates.insert((id, recipient), fate),
@@ -97,7 +97,7 @@ impl Model {
     }
 
     /// All that is left of an item meets the same fate; true: something was left.
-    fn rest(&mut self, id: ItemId, fate: Fate) -> bool {
+    fn finish_remaining(&mut self, id: ItemId, fate: RecipientOutcome) -> bool {
         let open = self
             .items
             .get(&id)
@@ -105,11 +105,15 @@ impl Model {
             .unwrap_or_default();
         open.iter()
             .for_each(|recipient| self.fate(id, *recipient, fate));
-        if let Some(item) = self.items.get_mut(&id).filter(|_| fate == Fate::Dropped) {
-            if item.place == Place::Settled {
+        if let Some(item) = self
+            .items
+            .get_mut(&id)
+            .filter(|_| fate == RecipientOutcome::Dropped)
+        {
+            if item.place == ModelState::Settled {
                 self.reports_dropped.insert(id.message);
             }
-            item.untold.clear();
+            item.unreported.clear();
         }
         self.reap(id);
         !open.is_empty()
@@ -119,8 +123,8 @@ impl Model {
         if !self.items.get(&id).is_some_and(|item| item.open.is_empty()) {
             return false;
         }
-        if let Some(item) = self.items.get_mut(&id).filter(|i| !i.untold.is_empty()) {
-            item.place = Place::Settled;
+        if let Some(item) = self.items.get_mut(&id).filter(|i| !i.unreported.is_empty()) {
+            item.place = ModelState::Settled;
             return true;
         }
         self.items.remove(&id);
@@ -149,7 +153,7 @@ impl Model {
                 .find(|g| g.number == number && self.sessions.contains_key(&g.session.0));
             let place = match grant {
                 Some(grant) => self.lease(item, grant.session.0),
-                None => Place::Waiting(self.now),
+                None => ModelState::Waiting(self.now),
             };
             let open: BTreeSet<u32> = (0..facts.recipients.len() as u32).collect();
             all.extend(open.iter().map(|recipient| (item, *recipient)));
@@ -161,7 +165,7 @@ impl Model {
                     lost: 0,
                     mark: None,
                     noticed: false,
-                    untold: BTreeSet::new(),
+                    unreported: BTreeSet::new(),
                 },
             );
         }
@@ -169,12 +173,12 @@ impl Model {
         self.messages.insert(id, message);
     }
 
-    fn lease(&mut self, id: ItemId, session: u64) -> Place {
+    fn lease(&mut self, id: ItemId, session: u64) -> ModelState {
         self.grants
             .entry(id)
             .or_default()
             .push((session, self.index));
-        Place::Leased(session, self.index)
+        ModelState::Leased(session, self.index)
     }
 
     fn end_lease(&mut self, id: ItemId, due: u64) {
@@ -184,10 +188,10 @@ impl Model {
         };
         match item.mark.take() {
             Some(AdminAction::Drop) => {
-                self.rest(id, Fate::Dropped);
+                self.finish_remaining(id, RecipientOutcome::Dropped);
             }
-            Some(_) => item.place = Place::Held,
-            None => item.place = Place::Waiting(due.min(expires).max(now)),
+            Some(_) => item.place = ModelState::Held,
+            None => item.place = ModelState::Waiting(due.min(expires).max(now)),
         }
     }
 
@@ -198,7 +202,7 @@ impl Model {
         };
         item.lost += 1;
         if item.lost >= 5 && item.mark.is_none() {
-            item.place = Place::Held;
+            item.place = ModelState::Held;
         } else {
             let due = if item.lost == 1 { now } else { retry };
             self.end_lease(id, due);
@@ -237,7 +241,7 @@ impl Model {
                     .retain(|id, (_, last)| !messages.contains(id) || *last + UPLOAD_IDLE_MS > now);
             }
             Command::OpenSession(open) => self.open(open),
-            Command::Window(window) => self.window(window),
+            Command::LeaseBatch(window) => self.window(window),
             Command::ExpireSession { session, retry } => {
                 if self.sessions.remove(&session.0).is_some() {
                     self.held_by(session.0)
@@ -277,7 +281,8 @@ impl Model {
     }
 
     fn held_by(&self, session: u64) -> Vec<ItemId> {
-        let of = |item: &ModelItem| matches!(item.place, Place::Leased(by, _) if by == session);
+        let of =
+            |item: &ModelItem| matches!(item.place, ModelState::Leased(by, _) if by == session);
         self.items
             .iter()
             .filter(|(_, item)| of(item))
@@ -314,11 +319,13 @@ impl Model {
         self.sessions.insert(self.index, (name, sequence));
     }
 
-    fn window(&mut self, window: &Window) {
+    fn window(&mut self, window: &LeaseBatch) {
         for batch in &window.grants {
             for (id, _) in &batch.items {
                 let due = match self.items.get(id).map(|item| item.place) {
-                    Some(Place::Waiting(due)) if self.sessions.contains_key(&batch.session.0) => {
+                    Some(ModelState::Waiting(due))
+                        if self.sessions.contains_key(&batch.session.0) =>
+                    {
                         due
                     }
                     _ => continue,
@@ -336,7 +343,7 @@ impl Model {
             model
                 .items
                 .get(&settle.item)
-                .map(|item| (item.place, (item.open.len(), item.untold.len())))
+                .map(|item| (item.place, (item.open.len(), item.unreported.len())))
         };
         let before = left(self);
         self.settle_item(settle);
@@ -346,7 +353,7 @@ impl Model {
             .any(|result| result.verdict == Verdict::Delivered);
         self.outcomes.push(match before {
             None => SettleOutcome::AlreadyTerminal,
-            Some((place, _)) if place == Place::Leased(settle.session.0, settle.token.0) => {
+            Some((place, _)) if place == ModelState::Leased(settle.session.0, settle.token.0) => {
                 SettleOutcome::Applied
             }
             Some(_) if !success => SettleOutcome::Fenced,
@@ -361,7 +368,7 @@ impl Model {
             return;
         };
         let about = self.messages.get(&id.message).cloned();
-        let current = item.place == Place::Leased(settle.session.0, settle.token.0);
+        let current = item.place == ModelState::Leased(settle.session.0, settle.token.0);
         let mut failed = false;
         for result in &settle.results {
             let open = self
@@ -371,15 +378,15 @@ impl Model {
             let late = (id, result.recipient);
             let undoes = !current && result.verdict == Verdict::Delivered;
             if let Some(item) = self.items.get_mut(&id).filter(|_| undoes)
-                && item.untold.remove(&result.recipient)
+                && item.unreported.remove(&result.recipient)
             {
-                self.fates.insert(late, Fate::Delivered);
+                self.fates.insert(late, RecipientOutcome::Delivered);
                 self.undone.insert(id.message);
             }
             match result.verdict {
-                Verdict::Delivered => self.fate(id, result.recipient, Fate::Delivered),
+                Verdict::Delivered => self.fate(id, result.recipient, RecipientOutcome::Delivered),
                 Verdict::Failed if current => {
-                    self.fate(id, result.recipient, Fate::Failed);
+                    self.fate(id, result.recipient, RecipientOutcome::Failed);
                     failed |= open;
                 }
                 _ => {}
@@ -396,7 +403,7 @@ impl Model {
             self.items.get_mut(&id).expect("lives").lost = 0;
         }
         if settle.give_up && !settle.release && item.mark != Some(AdminAction::Drop) {
-            failed |= self.rest(id, Fate::Failed);
+            failed |= self.finish_remaining(id, RecipientOutcome::Failed);
         } else {
             match (settle.release, settle.retry) {
                 (true, Some(retry)) => self.lose(id, retry.0),
@@ -419,12 +426,12 @@ impl Model {
             return;
         };
         let message = self.messages[&id.message].clone();
-        if !matches!(item.place, Place::Waiting(_)) {
+        if !matches!(item.place, ModelState::Waiting(_)) {
             return;
         }
         if timer.expire {
             if self.now >= message.expires {
-                self.rest(id, Fate::Failed);
+                self.finish_remaining(id, RecipientOutcome::Failed);
                 self.reports(Some(message), &timer.reports, true);
             }
         } else if !item.noticed
@@ -445,21 +452,23 @@ impl Model {
             return;
         };
         match (action, item.place) {
-            (AdminAction::Hold, Place::Waiting(_)) => item.place = Place::Held,
-            (AdminAction::Hold, Place::Leased(..)) if item.mark.is_none() => {
+            (AdminAction::Hold, ModelState::Waiting(_)) => item.place = ModelState::Held,
+            (AdminAction::Hold, ModelState::Leased(..)) if item.mark.is_none() => {
                 item.mark = Some(action)
             }
-            (AdminAction::Release, Place::Held) => {
+            (AdminAction::Release, ModelState::Held) => {
                 item.lost = 0;
                 self.end_lease(id, now);
             }
-            (AdminAction::Release, Place::Leased(..)) if item.mark == Some(AdminAction::Hold) => {
+            (AdminAction::Release, ModelState::Leased(..))
+                if item.mark == Some(AdminAction::Hold) =>
+            {
                 item.mark = None
             }
-            (AdminAction::Retry, Place::Waiting(due)) if due > now => self.end_lease(id, now),
-            (AdminAction::Drop, Place::Leased(..)) => item.mark = Some(action),
+            (AdminAction::Retry, ModelState::Waiting(due)) if due > now => self.end_lease(id, now),
+            (AdminAction::Drop, ModelState::Leased(..)) => item.mark = Some(action),
             (AdminAction::Drop, _) => {
-                self.rest(id, Fate::Dropped);
+                self.finish_remaining(id, RecipientOutcome::Dropped);
             }
             _ => {}
         }

@@ -2,7 +2,7 @@
 
 use queue::*;
 
-use super::machine::{Model, ModelMessage, Place};
+use super::machine::{Model, ModelMessage, ModelState};
 
 impl Model {
     pub(super) fn create_reports(&mut self, about: &ModelMessage, reports: &[Report]) {
@@ -37,11 +37,13 @@ impl Model {
         let holds = report.items.iter().all(|item| {
             let row = self.items.get(&of(item));
             row.is_some_and(|row| match report.delayed {
-                true => matches!(row.place, Place::Waiting(_)) && !row.noticed && self.now >= due,
+                true => {
+                    matches!(row.place, ModelState::Waiting(_)) && !row.noticed && self.now >= due
+                }
                 false => {
                     !item.recipients.is_empty()
                         && item.recipients.is_sorted_by(|a, b| a < b)
-                        && item.recipients.iter().all(|n| row.untold.contains(n))
+                        && item.recipients.iter().all(|n| row.unreported.contains(n))
                 }
             })
         });
@@ -57,9 +59,9 @@ impl Model {
                 continue;
             }
             item.recipients.iter().for_each(|n| {
-                row.untold.remove(n);
+                row.unreported.remove(n);
             });
-            if row.place == Place::Settled {
+            if row.place == ModelState::Settled {
                 self.reap(of(item));
             }
         }

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use mail::{Destination, Ulid};
 use queue::*;
 
-pub struct Counted<'a> {
+pub struct CountingRows<'a> {
     pub rows: &'a mut MemoryRows,
     pub items: &'a mut usize,
 }
 
-impl Rows for Counted<'_> {
+impl Rows for CountingRows<'_> {
     fn items(&mut self) -> &mut dyn Table<ItemId, Item> {
         *self.items += 1;
         self.rows.items()

@@ -3,8 +3,8 @@
 use queue::scheduler::{Credit, Limits, Scheduler};
 use queue::*;
 
-use super::counted::Counted;
-use crate::common::{START_MS, World, append, destination, message, result, ulid};
+use super::counted::CountingRows;
+use crate::common::{START_MS, TestShard, append, destination, message, result, ulid};
 
 /// What every item takes of the credit, octets.
 pub const SIZE: u64 = 100;
@@ -26,7 +26,7 @@ pub fn lane(tenant: &str, domain: &str) -> LaneKey {
 
 /// A leader: a shard, its scheduler, and grants that are proposed and not applied yet.
 pub struct Leader {
-    pub world: World,
+    pub world: TestShard,
     pub scheduler: Scheduler,
     pub proposed: Vec<(LeaseSessionId, Vec<ItemId>)>,
     pub appended: u128,
@@ -37,7 +37,7 @@ pub struct Leader {
 
 impl Leader {
     pub fn new(limits: Limits) -> Leader {
-        let mut world = World::new();
+        let mut world = TestShard::new();
         let scheduler = Scheduler::start(&mut world.rows, limits);
         Leader {
             world,
@@ -127,7 +127,7 @@ impl Leader {
 
     pub fn load(&mut self) {
         let now = self.now();
-        let mut rows = Counted {
+        let mut rows = CountingRows {
             rows: &mut self.world.rows,
             items: &mut self.lookups,
         };
@@ -190,13 +190,13 @@ impl Leader {
         let (session, items) = self.proposed.remove(0);
         let deadline = self.now().plus(600_000);
         let items = items.into_iter().map(|item| (item, deadline)).collect();
-        self.apply(Command::Window(Window {
+        self.apply(Command::LeaseBatch(LeaseBatch {
             grants: vec![GrantBatch { session, items }],
-            ..Window::default()
+            ..LeaseBatch::default()
         }));
     }
 
-    pub fn leased(&mut self) -> Vec<(ItemId, LeaseSessionId, Token)> {
+    pub fn leased(&mut self) -> Vec<(ItemId, LeaseSessionId, LeaseToken)> {
         let rows = self.world.rows.inflight().range(None, usize::MAX);
         rows.into_iter()
             .map(|((session, item), row)| (item, session, row.token))
@@ -205,7 +205,7 @@ impl Leader {
 
     pub fn settle(
         &mut self,
-        (item, session, token): (ItemId, LeaseSessionId, Token),
+        (item, session, token): (ItemId, LeaseSessionId, LeaseToken),
         retry: Option<Timestamp>,
     ) {
         let verdict = if retry.is_some() {

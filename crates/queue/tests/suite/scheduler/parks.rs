@@ -21,14 +21,22 @@ fn parked() -> (Leader, LeaseSessionId, LaneKey) {
 fn a_park_holds_for_one_lane_and_one_node_until_its_time() {
     let (mut leader, session, news) = parked();
     let now = leader.now();
-    assert!(!leader.scheduler.express(session, &news, now, AMPLE));
+    assert!(
+        !leader
+            .scheduler
+            .can_grant_on_append(session, &news, now, AMPLE)
+    );
     let items = [1, 2].map(|_| leader.append_to(&news));
     let bulk = LaneKey {
         class: "bulk".into(),
         ..news.clone()
     };
     for other in [bulk, lane("shop", "big.example"), lane("news", "a.example")] {
-        assert!(leader.scheduler.express(session, &other, now, AMPLE));
+        assert!(
+            leader
+                .scheduler
+                .can_grant_on_append(session, &other, now, AMPLE)
+        );
         let item = leader.append_to(&other);
         assert_eq!(leader.pick(session, 9), [item]);
     }
@@ -43,7 +51,7 @@ fn a_park_holds_for_one_lane_and_one_node_until_its_time() {
 #[test]
 fn a_park_ends_with_a_wake_a_retry_or_the_stream() {
     let ends: [fn(&mut Leader, LeaseSessionId, &LaneKey); 3] = [
-        |leader, session, lane| leader.scheduler.wake(session, lane),
+        |leader, session, lane| leader.scheduler.unpark(session, lane),
         |leader, _, lane| leader.scheduler.end_busy(&lane.destination),
         |leader, session, _| {
             leader.scheduler.disconnect(session);
@@ -61,7 +69,7 @@ fn a_park_ends_with_a_wake_a_retry_or_the_stream() {
 }
 
 #[test]
-fn nothing_is_left_of_the_parks_of_a_lease_session_that_ended() {
+fn ended_session_leaves_no_parks() {
     let (mut leader, session, _) = parked();
     let retry = leader.now();
     leader.apply(Command::ExpireSession { session, retry });
@@ -98,14 +106,26 @@ fn parks_are_bounded_and_all_end_at_their_times() {
             .park(session, &numbered(n), until, "".into());
     }
     let (last, beyond) = (numbered(PARKS_MAX - 1), numbered(PARKS_MAX));
-    assert!(!leader.scheduler.express(session, &last, now, AMPLE));
-    assert!(leader.scheduler.express(session, &beyond, now, AMPLE));
+    assert!(
+        !leader
+            .scheduler
+            .can_grant_on_append(session, &last, now, AMPLE)
+    );
+    assert!(
+        leader
+            .scheduler
+            .can_grant_on_append(session, &beyond, now, AMPLE)
+    );
     // One that is known can still be renewed.
     let renewed = now.plus(2 * PARK_MS);
     leader.scheduler.park(session, &news, renewed, "".into());
     for ms in 1..=PARK_MS {
         leader.scheduler.advance(now.plus(ms));
     }
-    assert!(leader.scheduler.express(session, &last, now, AMPLE));
+    assert!(
+        leader
+            .scheduler
+            .can_grant_on_append(session, &last, now, AMPLE)
+    );
     assert_eq!(leader.scheduler.next_wake(), Some(renewed));
 }

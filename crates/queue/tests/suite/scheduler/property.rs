@@ -187,7 +187,11 @@ impl Run {
 
     fn express(&mut self, node: usize, lane: LaneKey) {
         let (session, now) = (self.session(node), self.leader.now());
-        if !self.leader.scheduler.express(session, &lane, now, AMPLE) {
+        if !self
+            .leader
+            .scheduler
+            .can_grant_on_append(session, &lane, now, AMPLE)
+        {
             return;
         }
         assert!(
@@ -219,7 +223,7 @@ impl Run {
             assert!(seen.insert(item), "{item:?} picked twice");
             let lane = self.leader.lane_of(item).expect("picked what lives");
             let row = self.leader.world.rows.items().get(&item).expect("lives");
-            let State::Waiting { due } = row.state else {
+            let ItemState::Waiting { due } = row.state else {
                 panic!("{item:?} does not wait")
             };
             assert!(due <= self.leader.now(), "picked before it is due");
@@ -297,7 +301,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn all_that_waits_is_picked_once_when_it_may(roomy: bool, ops in vec(op(), 1..150)) {
+    fn every_waiting_item_is_picked_once_when_eligible(roomy: bool, ops in vec(op(), 1..150)) {
         let mut run = Run {
             leader: Leader::new(if roomy { ROOMY } else { TIGHT }),
             sessions: [None, None],

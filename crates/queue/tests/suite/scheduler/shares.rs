@@ -29,11 +29,15 @@ fn stalled() -> (Leader, LeaseSessionId, usize) {
 }
 
 #[test]
-fn many_tenants_with_mail_for_a_silent_host_leave_octets_to_other_hosts() {
+fn many_tenants_on_a_stalled_host_leave_credit_for_others() {
     let (mut leader, session, held) = stalled();
     assert_eq!(held, TENANTS / 2 + 1);
     let (late, now) = (lane("late", "silent.example"), leader.now());
-    assert!(!leader.scheduler.express(session, &late, now, left(held)));
+    assert!(
+        !leader
+            .scheduler
+            .can_grant_on_append(session, &late, now, left(held))
+    );
     let other = leader.append_to(&lane("t0", "other.example"));
     assert_eq!(leader.pick_within(session, left(held)), [other]);
     // More credit is enough for the refused lanes to go on, also for those that hold nothing.
@@ -41,7 +45,7 @@ fn many_tenants_with_mail_for_a_silent_host_leave_octets_to_other_hosts() {
 }
 
 #[test]
-fn tenants_take_turns_at_the_octets_of_a_slow_host() {
+fn tenants_share_a_slow_hosts_byte_credit_round_robin() {
     let (mut leader, session, held) = stalled();
     let mut served = BTreeSet::new();
     for _ in 0..TENANTS {

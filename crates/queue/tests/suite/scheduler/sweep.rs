@@ -55,7 +55,7 @@ fn run(leader: &mut Leader, session: LeaseSessionId, mut items: usize) -> usize 
 }
 
 #[test]
-fn a_deferred_message_is_on_time_behind_another_tenants_paused_campaign() {
+fn deferred_message_is_on_time_despite_paused_campaign() {
     let (mut leader, session) = paused();
     let item = leader.append_to(&lane("shop", "free.example"));
     assert_eq!(leader.pick(session, 9), [item]);
@@ -69,7 +69,7 @@ fn a_deferred_message_is_on_time_behind_another_tenants_paused_campaign() {
 }
 
 #[test]
-fn a_new_leader_finds_waiting_mail_behind_another_tenants_paused_campaign() {
+fn new_leader_finds_mail_behind_paused_campaign() {
     let (mut leader, session) = paused();
     // More than the tenant's share of the reserve, so that it takes a second pass.
     let items = [1, 2, 3, 4].map(|_| leader.append_to(&lane("shop", "free.example")));

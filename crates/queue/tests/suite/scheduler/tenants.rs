@@ -40,22 +40,42 @@ fn a_single_message_passes_another_tenants_campaign() {
     assert_eq!(leader.pick(session, 100).len(), WINDOW);
     let (news, shop) = (lane("news", "big.example"), lane("shop", "big.example"));
     let now = leader.now();
-    assert!(!leader.scheduler.express(session, &news, now, AMPLE));
-    assert!(leader.scheduler.express(session, &shop, now, AMPLE));
+    assert!(
+        !leader
+            .scheduler
+            .can_grant_on_append(session, &news, now, AMPLE)
+    );
+    assert!(
+        leader
+            .scheduler
+            .can_grant_on_append(session, &shop, now, AMPLE)
+    );
     let single = leader.append_to(&shop);
     assert_eq!(leader.pick(session, 100), [single]);
 }
 
 #[test]
-fn scarce_credit_does_not_go_past_a_lane_that_waits_for_it() {
+fn express_grant_does_not_take_scarce_credit_from_waiting_lane() {
     let (mut leader, session) = started(Limits::default());
     campaign(&mut leader, "news", "big.example", 5);
     let (shop, now) = (lane("shop", "big.example"), leader.now());
     let scarce = Credit { items: 1, ..AMPLE };
-    assert!(!leader.scheduler.express(session, &shop, now, scarce));
-    assert!(leader.scheduler.express(session, &shop, now, AMPLE));
+    assert!(
+        !leader
+            .scheduler
+            .can_grant_on_append(session, &shop, now, scarce)
+    );
+    assert!(
+        leader
+            .scheduler
+            .can_grant_on_append(session, &shop, now, AMPLE)
+    );
     leader.pick(session, 5);
-    assert!(leader.scheduler.express(session, &shop, now, scarce));
+    assert!(
+        leader
+            .scheduler
+            .can_grant_on_append(session, &shop, now, scarce)
+    );
 }
 
 #[test]
@@ -111,7 +131,7 @@ fn a_tenant_that_fills_memory_does_not_keep_new_mail_of_another_out() {
 }
 
 #[test]
-fn a_new_leader_finds_a_single_message_behind_a_campaign_at_the_pace_of_the_survey() {
+fn survey_finds_single_message_behind_campaign_after_failover() {
     let (mut leader, session) = started(Limits::default());
     campaign(&mut leader, "news", "big.example", 9_000);
     let shop = lane("shop", "big.example");
@@ -132,7 +152,11 @@ fn a_new_leader_finds_a_single_message_behind_a_campaign_at_the_pace_of_the_surv
         leader.scheduler.next_wake(),
         Some(began.plus(SURVEY_EVERY_MS))
     );
-    assert!(!leader.scheduler.express(session, &shop, began, AMPLE));
+    assert!(
+        !leader
+            .scheduler
+            .can_grant_on_append(session, &shop, began, AMPLE)
+    );
 
     leader.survey();
     let took = leader.now().0 - began.0;
@@ -157,7 +181,7 @@ fn a_long_survey_does_not_delay_that_of_another_destination() {
 }
 
 #[test]
-fn two_campaigns_make_the_same_progress_before_and_after_a_change_of_leader() {
+fn two_campaigns_progress_equally_across_failover() {
     let (mut leader, session) = started(SHORT_LANES);
     for tenant in ["news", "shop"] {
         for _ in 0..3 {

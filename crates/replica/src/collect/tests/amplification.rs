@@ -13,7 +13,7 @@ use queue::ClusterId;
 use wal::{LogConfig, SimDisk};
 
 use super::super::CollectConfig;
-use super::world::{Chance, World};
+use super::world::{SplitMix64, World};
 
 const HOUR: f64 = 3_600.0;
 const SECONDS: u64 = 8 * 3_600;
@@ -24,35 +24,35 @@ const DELAY: u64 = 60;
 const DATA: usize = 1_024 - 64;
 
 /// What share of lifetimes: 95 % leave in about 2 s, 4 % in about half an hour, 1 % within five days.
-fn normal(chance: &mut Chance, _now: f64) -> f64 {
-    let kind = chance.share();
-    let exponential = |chance: &mut Chance, mean: f64| -mean * (1.0 - chance.share()).ln();
+fn normal(chance: &mut SplitMix64, _now: f64) -> f64 {
+    let kind = chance.next_f64();
+    let exponential = |chance: &mut SplitMix64, mean: f64| -mean * (1.0 - chance.next_f64()).ln();
     if kind < 0.95 {
         exponential(chance, 2.0)
     } else if kind < 0.99 {
         exponential(chance, 1_800.0)
     } else {
-        HOUR + chance.share() * (120.0 * HOUR - HOUR)
+        HOUR + chance.next_f64() * (120.0 * HOUR - HOUR)
     }
 }
 
 /// 30 % of what comes in two hours is parked until they are over.
-fn outage(chance: &mut Chance, now: f64) -> f64 {
-    if now > 2.0 * HOUR && now < 4.0 * HOUR && chance.share() < 0.3 {
-        return 4.0 * HOUR - now - 1_200.0 * (1.0 - chance.share()).ln();
+fn outage(chance: &mut SplitMix64, now: f64) -> f64 {
+    if now > 2.0 * HOUR && now < 4.0 * HOUR && chance.next_f64() < 0.3 {
+        return 4.0 * HOUR - now - 1_200.0 * (1.0 - chance.next_f64()).ln();
     }
     normal(chance, now)
 }
 
 /// 40 % waits for a throttled site, up to two hours.
-fn throttled(chance: &mut Chance, now: f64) -> f64 {
-    if chance.share() < 0.4 {
-        return chance.share() * 2.0 * HOUR;
+fn throttled(chance: &mut SplitMix64, now: f64) -> f64 {
+    if chance.next_f64() < 0.4 {
+        return chance.next_f64() * 2.0 * HOUR;
     }
     normal(chance, now)
 }
 
-type Workload = fn(&mut Chance, f64) -> f64;
+type Workload = fn(&mut SplitMix64, f64) -> f64;
 
 /// With what the model of the design gave at thresholds of 25 and 50 %: written in Python by other hands, with the same
 /// parameters (20 units a second, 8 h, 256 units a segment, 60 s, no sorting by exit time, its seed 1). The model below must
@@ -64,7 +64,7 @@ const WORKLOADS: [(&str, Workload, [f64; 2]); 3] = [
 ];
 
 /// Percent by which two runs of one model with different random numbers may differ.
-const MODELS_DIFFER: f64 = 3.0;
+const MODEL_TOLERANCE_PERCENT: f64 = 3.0;
 
 /// Messages written, first and again, for each message.
 fn real(workload: Workload, threshold: u8) -> Result<f64, Box<dyn std::error::Error>> {
@@ -83,7 +83,7 @@ fn real(workload: Workload, threshold: u8) -> Result<f64, Box<dyn std::error::Er
         ..CollectConfig::default()
     };
     let mut world = World::new(SimDisk::new(8 << 30, 1), log, config);
-    let mut chance = Chance(1);
+    let mut chance = SplitMix64(1);
     let mut deaths = BinaryHeap::new();
     for second in 0..SECONDS {
         world.now_ms = second * 1_000;
@@ -100,7 +100,7 @@ fn real(workload: Workload, threshold: u8) -> Result<f64, Box<dyn std::error::Er
             world.flush();
         }
         while world.collect()? {}
-        world.take_moves();
+        world.apply_pending_moves();
     }
     world.check()?;
     Ok(1.0 + world.moved as f64 / world.appended as f64)
@@ -149,7 +149,7 @@ fn model(workload: Workload, threshold: f64) -> f64 {
             self.written += 1;
         }
     }
-    let (mut it, mut chance) = (Model::default(), Chance(1));
+    let (mut it, mut chance) = (Model::default(), SplitMix64(1));
     let mut deaths = BinaryHeap::new();
     let mut units = 0;
     for second in 0..SECONDS {
@@ -218,13 +218,13 @@ fn amplification_of_three_workloads_beside_the_model() -> Result<(), Box<dyn std
 /// Some seconds with --release; without, as long as the measurement.
 #[test]
 #[ignore = "it belongs to the measurement above"]
-fn amplification_by_the_model_here_is_that_of_the_design() {
+fn amplification_model_matches_reference() {
     for (name, workload, published) in WORKLOADS {
         for (threshold, published) in [25.0, 50.0].into_iter().zip(published) {
             let here = model(workload, threshold / 100.0);
             let diff = (here / published - 1.0) * 100.0;
             println!("{name:34} {threshold:>8}% {here:>6.3} {published:>6.3} {diff:>5.1}%");
-            assert!(diff.abs() < MODELS_DIFFER, "{name}: {diff:.1} %");
+            assert!(diff.abs() < MODEL_TOLERANCE_PERCENT, "{name}: {diff:.1} %");
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use wal::SimDisk;
 
-use super::super::{Move, Moves};
-use super::world::{Chance, World, data, eager, small};
+use super::super::{Move, MoveBatch};
+use super::world::{SplitMix64, World, data, eager, small};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
@@ -64,7 +64,7 @@ fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> Outcome {
 
 /// Appends, settles, steps of the collector, late moves, flushes, crashes of process and power: in any order.
 fn history(seed: u64) -> Result<(u64, u64), String> {
-    let mut chance = Chance(seed);
+    let mut chance = SplitMix64(seed);
     let mut world = World::new(SimDisk::new(2 << 20, seed), small(), eager());
     let mut crashes = 0;
     for _ in 0..1_500 {
@@ -86,7 +86,7 @@ fn history(seed: u64) -> Result<(u64, u64), String> {
             50..=74 => {
                 let _ = world.collect();
             }
-            75..=84 => world.take_moves(),
+            75..=84 => world.apply_pending_moves(),
             85..=94 => world.flush(),
             95 => {
                 let (reader, _index) = world.bodies();
@@ -120,7 +120,7 @@ fn history(seed: u64) -> Result<(u64, u64), String> {
 }
 
 #[test]
-fn every_living_body_can_be_read_whatever_crashes() {
+fn live_bodies_survive_random_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|n| n.parse().ok());
     let (mut crashes, mut moved) = (0, 0);
     for seed in 0..seeds.unwrap_or(120) {
@@ -144,7 +144,7 @@ fn a_settle_while_its_body_is_copied_is_not_undone() -> Outcome {
     while world.collect()? {}
     let settled: Vec<_> = world.rows.keys().copied().take(10).collect();
     settled.iter().for_each(|id| world.settle(*id));
-    world.take_moves();
+    world.apply_pending_moves();
     assert!(settled.iter().all(|id| !world.rows.contains_key(id)));
     assert!(world.moved > 5 && world.moved <= world.rows.len() as u64);
     world.collect_all()?;
@@ -154,7 +154,7 @@ fn a_settle_while_its_body_is_copied_is_not_undone() -> Outcome {
 
 /// The reader of a handout looked its place up before the segment was recycled and written over.
 #[test]
-fn a_body_that_moved_under_its_reader_is_found_at_its_new_place() -> Outcome {
+fn reader_follows_relocated_body() -> Outcome {
     let mut world = mostly_dead(2)?;
     let before = world.rows.clone();
     world.collect_all()?;
@@ -175,7 +175,7 @@ fn a_body_that_moved_under_its_reader_is_found_at_its_new_place() -> Outcome {
 
 /// Until the durable state names its copies a segment is kept, although nothing seems to live in it.
 #[test]
-fn a_target_is_kept_until_the_state_that_names_it_is_durable() -> Outcome {
+fn target_segment_is_pinned_until_moves_are_durable() -> Outcome {
     let mut world = mostly_dead(3)?;
     world.flush();
     while world.collect()? {}
@@ -192,13 +192,13 @@ fn a_target_is_kept_until_the_state_that_names_it_is_durable() -> Outcome {
         world.segments.release(*target);
     }
     world.segments.maintain();
-    world.take_moves();
+    world.apply_pending_moves();
     world.check()?;
     // Moves for bodies that are elsewhere by now change nothing.
     let (id, at) = world.rows.first_key_value().ok_or("rows")?;
     let (group, index, to) = (id.0, id.1, *at);
     let from = wal::Location { offset: 1, ..to };
-    world.mail_moves(Moves {
+    world.apply_moves(MoveBatch {
         number: 99,
         moves: vec![Move {
             replica: group,
@@ -227,7 +227,7 @@ fn a_failed_fsync_of_copies_stops_the_collection_and_moves_nothing() -> Outcome 
         }
     };
     assert!(failed.is_some_and(|error| error.contains("cannot write its copies")));
-    world.take_moves();
+    world.apply_pending_moves();
     assert_eq!(world.rows, before);
     world.disk.restart();
     world.reopen()?;

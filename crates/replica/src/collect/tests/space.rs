@@ -25,7 +25,7 @@ fn one_parked_message_of_many_pins_neither_log_nor_disk() -> Outcome {
         if at.is_multiple_of(20) {
             world.flush();
             while world.collect()? {}
-            world.take_moves();
+            world.apply_pending_moves();
             most = most.max(world.segments.disk().used);
             let oldest = world
                 .segments
@@ -66,14 +66,14 @@ fn a_full_disk_does_not_block_the_collection_that_frees_it() -> Outcome {
         if all.len().is_multiple_of(50) {
             world.flush();
             while world.collect()? {}
-            world.take_moves();
+            world.apply_pending_moves();
         }
     }
     world.flush();
     assert!(world.segments.disk().full);
     assert_eq!(world.rows.len(), all.len());
     while world.collect()? {}
-    world.take_moves();
+    world.apply_pending_moves();
     assert_eq!(world.append(1, 3_000)?, None, "all of it lives");
 
     // Three of four leave, so that no segment dies by itself.
@@ -84,7 +84,7 @@ fn a_full_disk_does_not_block_the_collection_that_frees_it() -> Outcome {
     for _ in 0..400 {
         world.flush();
         while world.collect()? {}
-        world.take_moves();
+        world.apply_pending_moves();
         if let Some(id) = world.append(1, 3_000)? {
             world.settle(id);
             more += 1;
@@ -125,7 +125,7 @@ fn a_disk_taken_by_something_else_postpones_the_collection() -> Outcome {
         world.now_ms += 2_000;
         world.flush();
         while world.collect()? {}
-        world.take_moves();
+        world.apply_pending_moves();
         world.check()?;
     }
     world.disk.set_foreign_bytes(0);

@@ -10,8 +10,8 @@ use wal::{
     WriteError, WriteTask,
 };
 
-use super::super::{BodyIndex, BodyReader, CollectConfig, Collector, Damage, Moves, Step};
-use crate::state::{SegmentLive, StoreError};
+use super::super::{BodyIndex, BodyReader, CollectConfig, Collector, CorruptBody, MoveBatch, Step};
+use crate::state::{SegmentLiveData, StoreError};
 
 /// Group and index.
 pub type Id = (u32, u64);
@@ -19,15 +19,15 @@ pub type Rows = BTreeMap<Id, Location>;
 
 /// What a flush made durable, as the collector's thread sees it.
 #[derive(Default)]
-pub struct Durable(Mutex<Rows>);
+pub struct DurableRows(Mutex<Rows>);
 
-impl Durable {
+impl DurableRows {
     fn rows(&self) -> Rows {
         self.0.lock().expect("no test panics with it").clone()
     }
 }
 
-impl BodyIndex for Durable {
+impl BodyIndex for DurableRows {
     fn locate(&self, group: u32, index: u64) -> Result<Option<Location>, StoreError> {
         let rows = self.0.lock().expect("no test panics with it");
         Ok(rows.get(&(group, index)).copied())
@@ -57,7 +57,7 @@ pub struct World {
     pub reader: LogReader,
     pub segments: Segments,
     pub collector: Collector,
-    pub durable: Arc<Durable>,
+    pub durable: Arc<DurableRows>,
     durable_upto: BTreeMap<u32, u64>,
     /// Rows with what was applied since the last flush.
     pub rows: Rows,
@@ -66,10 +66,10 @@ pub struct World {
     next: BTreeMap<u32, u64>,
     number: u64,
     /// On their way to the state thread.
-    mail: VecDeque<Moves>,
+    pending_moves: VecDeque<MoveBatch>,
     waiting: Vec<u64>,
     last_moves: u64,
-    pub damages: Vec<Damage>,
+    pub damages: Vec<CorruptBody>,
     pub now_ms: u64,
     pub appended: u64,
     pub moved: u64,
@@ -103,7 +103,7 @@ pub fn data(id: Id, len: usize) -> Bytes {
 
 impl World {
     pub fn new(disk: SimDisk, log_config: LogConfig, config: CollectConfig) -> World {
-        let durable = Arc::new(Durable::default());
+        let durable = Arc::new(DurableRows::default());
         let (writer, reader, _) =
             Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), log_config.clone())
                 .unwrap_or_else(|error| panic!("the log does not open: {error}"));
@@ -128,7 +128,7 @@ impl World {
             settled: BTreeSet::new(),
             next: BTreeMap::new(),
             number: 0,
-            mail: VecDeque::new(),
+            pending_moves: VecDeque::new(),
             waiting: Vec::new(),
             last_moves: 0,
             damages: Vec::new(),
@@ -215,13 +215,13 @@ impl World {
         match step {
             Step::Idle => return Ok(false),
             Step::Worked { .. } => {}
-            Step::Moved(moves) => self.mail.push_back(moves),
+            Step::Moved(moves) => self.pending_moves.push_back(moves),
             Step::NoRoom(moves) => {
-                self.mail.push_back(moves);
+                self.pending_moves.push_back(moves);
                 return Ok(false);
             }
             Step::Examined { moves, damages } => {
-                self.mail.extend(moves);
+                self.pending_moves.extend(moves);
                 self.damages.extend(damages);
             }
         }
@@ -229,13 +229,13 @@ impl World {
     }
 
     /// What the state thread does with moves.
-    pub fn take_moves(&mut self) {
-        while let Some(moves) = self.mail.pop_front() {
-            self.mail_moves(moves);
+    pub fn apply_pending_moves(&mut self) {
+        while let Some(moves) = self.pending_moves.pop_front() {
+            self.apply_moves(moves);
         }
     }
 
-    pub fn mail_moves(&mut self, moves: Moves) {
+    pub fn apply_moves(&mut self, moves: MoveBatch) {
         for it in &moves.moves {
             if let Some(row) = self.rows.get_mut(&(it.replica, it.index))
                 && *row == it.from
@@ -256,7 +256,7 @@ impl World {
             self.segments.unpin(pin);
         }
         self.collector
-            .durable(self.last_moves, live.clone(), self.now_ms);
+            .on_durable(self.last_moves, live.clone(), self.now_ms);
         for (group, next) in &self.next {
             self.segments.set_truncated(*group, (next - 1, 1));
             self.durable_upto.insert(*group, next - 1);
@@ -266,12 +266,12 @@ impl World {
                 self.segments.release(segment);
             }
         }
-        let _ = self.writer.mark();
+        let _ = self.writer.mark_durable();
         self.segments.maintain();
     }
 
-    fn live(&self) -> BTreeMap<u64, SegmentLive> {
-        let mut live = BTreeMap::<u64, SegmentLive>::new();
+    fn live(&self) -> BTreeMap<u64, SegmentLiveData> {
+        let mut live = BTreeMap::<u64, SegmentLiveData>::new();
         for location in self.durable.rows().values() {
             let of = live.entry(location.segment).or_default();
             of.count += 1;
@@ -288,7 +288,7 @@ impl World {
             while self.collect()? {
                 worked = true;
             }
-            self.take_moves();
+            self.apply_pending_moves();
             if !worked {
                 self.flush();
                 return Ok(());
@@ -313,7 +313,7 @@ impl World {
         }
         self.rows.retain(|id, _| !self.settled.contains(id));
         self.segments = writer.segments();
-        self.mail.clear();
+        self.pending_moves.clear();
         self.waiting.clear();
         self.last_moves = 0;
         self.collector = Collector::new(
@@ -353,9 +353,9 @@ impl World {
 }
 
 /// splitmix64.
-pub struct Chance(pub u64);
+pub struct SplitMix64(pub u64);
 
-impl Chance {
+impl SplitMix64 {
     pub fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -365,7 +365,7 @@ impl Chance {
     }
 
     /// Between 0 and 1.
-    pub fn share(&mut self) -> f64 {
+    pub fn next_f64(&mut self) -> f64 {
         self.below(1 << 53) as f64 / (1u64 << 53) as f64
     }
 }

@@ -3,8 +3,8 @@
 use super::*;
 
 #[test]
-fn a_follower_says_that_it_may_campaign_before_it_does_and_not_while_it_hears_its_leader() {
-    let mut room = Room::of_three();
+fn may_campaign_is_true_only_shortly_before_election() {
+    let mut room = TestCluster::of_three();
     room.tick(12);
     for _ in 0..30 {
         room.tick(1);

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn room_with_full(full: &[u64]) -> Room {
-    let mut room = Room::of_three();
+fn room_with_full(full: &[u64]) -> TestCluster {
+    let mut room = TestCluster::of_three();
     room.tick(12);
     assert_eq!(room.leader(), Some(0));
     for k in 0..3 {
@@ -14,12 +14,12 @@ fn room_with_full(full: &[u64]) -> Room {
     room
 }
 
-fn last_of(room: &Room, k: usize) -> u64 {
+fn last_of(room: &TestCluster, k: usize) -> u64 {
     room.groups[k].status().last
 }
 
 #[test]
-fn one_full_follower_is_spared_and_two_are_not() {
+fn replication_pauses_for_one_full_follower_not_two() {
     let mut room = room_with_full(&[3]);
     let before = last_of(&room, 2);
     for ticket in 1..=5 {
@@ -97,7 +97,7 @@ fn a_leader_with_a_full_disk_hands_over_to_one_with_room() {
 }
 
 #[test]
-fn a_full_disk_is_waited_for_and_then_is_as_new() {
+fn hung_disk_timer_restarts_when_space_returns() {
     let mut room = room_with_full(&[2]);
     room.hung = Some(1);
     room.handle(
@@ -125,12 +125,12 @@ fn a_full_disk_is_waited_for_and_then_is_as_new() {
 }
 
 #[test]
-fn a_follower_that_is_full_and_stuck_does_not_stop_the_others_for_good() {
+fn stuck_full_follower_does_not_block_truncation() {
     let mut room = room_with_full(&[3]);
     for ticket in 1..=5 {
         room.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
     }
-    let truncate = |room: &mut Room| {
+    let truncate = |room: &mut TestCluster| {
         let upto = room.groups[0].status().committed;
         for index in 1..=upto {
             room.handle(0, Input::Applied { index });
@@ -150,7 +150,7 @@ fn a_follower_that_is_full_and_stuck_does_not_stop_the_others_for_good() {
             full: true,
         },
     );
-    room.deaf = Some(2);
+    room.dropping_inbound = Some(2);
     truncate(&mut room);
     room.tick(250);
     assert!(truncate(&mut room));
@@ -167,12 +167,12 @@ fn a_follower_that_is_full_and_stuck_does_not_stop_the_others_for_good() {
 /// A bounce is written in the entry of its settle, and so has data. Followers took it for mail: no reserved segment, and on
 /// full disks the group stood still behind it.
 #[test]
-fn followers_see_that_a_settle_with_a_report_is_no_mail() {
+fn followers_treat_settle_with_bounce_as_urgent() {
     let config = |peer| GroupConfig {
-        brings_mail: |context| context.first() == Some(&b'm'),
+        carries_mail: |context| context.first() == Some(&b'm'),
         ..config(peer, &[1, 2, 3])
     };
-    let mut room = Room::new((1..=3).map(|peer| group(config(peer), 1 << 20)).collect());
+    let mut room = TestCluster::new((1..=3).map(|peer| group(config(peer), 1 << 20)).collect());
     room.tick(12);
     let entry = |ticket, context: &'static [u8], urgent| Proposal {
         context: Bytes::from_static(context),
@@ -191,23 +191,23 @@ fn followers_see_that_a_settle_with_a_report_is_no_mail() {
 /// cockroach#90314, etcd#14624, nats#7233, tikv#12247: limits counted messages, and a follower with a slow disk ran out of
 /// memory. All groups of a node share one budget, and what is not on disk yet cannot be evicted.
 #[test]
-fn trap_7_a_follower_whose_disk_stands_still_keeps_a_bounded_number_of_octets() {
+fn trap_7_follower_with_hung_disk_has_bounded_memory() {
     const LIMIT: usize = 1 << 20;
-    const OCTETS: usize = 128 << 10;
+    const ENTRY_BYTES: usize = 128 << 10;
     let budgets: Vec<_> = (0..3).map(|_| CacheBudget::new(LIMIT)).collect();
     let groups = (1..=3).zip(&budgets).map(|(peer, budget)| {
         let log = GroupLog::new(budget.clone());
         Group::new(config(peer, &[1, 2, 3]), log, HardState::default(), 0).unwrap()
     });
-    let mut room = Room::new(groups.collect());
+    let mut room = TestCluster::new(groups.collect());
     room.tick(12);
     room.hung = Some(1);
     for ticket in 1..=200 {
-        room.handle(0, Input::Propose(vec![proposal(ticket, OCTETS)]));
+        room.handle(0, Input::Propose(vec![proposal(ticket, ENTRY_BYTES)]));
         room.tick(1);
         let used = budgets[1].used();
         assert!(
-            used <= 2 * LIMIT + 2 * OCTETS,
+            used <= 2 * LIMIT + 2 * ENTRY_BYTES,
             "{used} octets after {ticket}"
         );
     }

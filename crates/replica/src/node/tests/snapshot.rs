@@ -7,46 +7,51 @@ mod behind;
 
 /// What a carrier of snapshots does with the next one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum TransferOutcome {
     Arrives,
     /// The stream breaks, or the receiver refuses it.
     Fails,
     /// It is staged and reported, and the receiver dies before Raft hears of it.
-    Forgotten,
+    ReceiverCrashes,
     /// Nothing is made: the driver has too much to do.
-    NotNow,
+    DriverBusy,
 }
 
 /// A room whose log keeps nothing for anybody.
-fn room(silent_ticks: u64) -> Room {
+fn room(silent_ticks: u64) -> TestCluster {
     let group_of = |peer| {
         let mut config = config(peer, &[1, 2, 3]);
         config.limits.silent_ticks = silent_ticks;
         group(config, 1 << 20)
     };
-    Room::new((1..=3).map(group_of).collect())
+    TestCluster::new((1..=3).map(group_of).collect())
 }
 
-impl Room {
+impl TestCluster {
     /// Does what groups asked of their drivers in the matter of snapshots.
-    fn carry(&mut self, mut fate: impl FnMut() -> Fate) -> usize {
+    fn run_snapshot_actions(&mut self, mut fate: impl FnMut() -> TransferOutcome) -> usize {
         let is_ours = |event: &mut (usize, Action)| matches!(event.1, Action::Snapshot(_));
         let asked: Vec<_> = self.events.extract_if(.., is_ours).collect();
         let count = asked.len();
         for (k, action) in asked {
             if let Action::Snapshot(action) = action {
-                self.carry_one(k, action, &mut fate);
+                self.run_snapshot_action(k, action, &mut fate);
             }
         }
         count
     }
 
-    fn carry_one(&mut self, k: usize, action: SnapshotAction, fate: &mut impl FnMut() -> Fate) {
+    fn run_snapshot_action(
+        &mut self,
+        k: usize,
+        action: SnapshotAction,
+        fate: &mut impl FnMut() -> TransferOutcome,
+    ) {
         match action {
             SnapshotAction::Make { to } => {
                 let status = self.groups[k].status();
                 let log = self.groups[k].raw.store();
-                let made = (fate() != Fate::NotNow).then(|| Made {
+                let made = (fate() != TransferOutcome::DriverBusy).then(|| SnapshotMeta {
                     id: status.applied * 100 + to,
                     index: status.applied,
                     term: log.term_of(status.applied).expect("it is applied"),
@@ -59,11 +64,12 @@ impl Room {
             SnapshotAction::Send { to, id, message } => {
                 let fate = fate();
                 let receiver = to as usize - 1;
-                if fate == Fate::Arrives && self.deaf != Some(receiver) {
+                if fate == TransferOutcome::Arrives && self.dropping_inbound != Some(receiver) {
                     let input = SnapshotInput::Staged(*message);
                     self.handle(receiver, Input::Snapshot(input));
                 }
-                let staged = fate != Fate::Fails && self.deaf != Some(receiver);
+                let staged =
+                    fate != TransferOutcome::Fails && self.dropping_inbound != Some(receiver);
                 let input = SnapshotInput::Sent { to, id, staged };
                 self.handle(k, Input::Snapshot(input));
             }
@@ -77,7 +83,7 @@ impl Room {
 
     /// Ten entries that peer 3 does not get, and then cannot get.
     fn leave_behind(&mut self) {
-        self.deaf = Some(2);
+        self.dropping_inbound = Some(2);
         for ticket in 0..10 {
             self.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
         }
@@ -85,23 +91,23 @@ impl Room {
         self.handle(0, Input::Truncate { upto, over_budget });
         let status = self.groups[0].status();
         assert_eq!(status.first, upto + 1, "the log keeps nothing");
-        self.deaf = None;
+        self.dropping_inbound = None;
     }
 }
 
 #[test]
-fn a_follower_whose_entries_are_gone_is_filled_by_a_snapshot() {
+fn follower_behind_truncation_catches_up_by_snapshot() {
     let mut room = room(0);
-    room.deaf = Some(2);
+    room.dropping_inbound = Some(2);
     room.tick(12);
     room.leave_behind();
-    let seen = |room: &Room| room.groups[0].status().peers[1].clone();
+    let seen = |room: &TestCluster| room.groups[0].status().peers[1].clone();
     room.tick(4);
     assert!(seen(&room).needs_snapshot);
     let mut carried = 0;
     for _ in 0..40 {
         room.tick(1);
-        carried += room.carry(|| Fate::Arrives);
+        carried += room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert_eq!(carried, 3, "made, sent, installed; once each");
     assert_eq!(room.groups[2].status().applied, 11);
@@ -112,7 +118,7 @@ fn a_follower_whose_entries_are_gone_is_filled_by_a_snapshot() {
     let peer = seen(&room);
     assert!(!peer.needs_snapshot && peer.matched == 11, "{peer:?}");
     // It takes part like any other from then on.
-    room.deaf = Some(1);
+    room.dropping_inbound = Some(1);
     room.handle(0, Input::Propose(vec![proposal(50, 10)]));
     room.tick(4);
     assert!(room.committed(50));
@@ -120,7 +126,7 @@ fn a_follower_whose_entries_are_gone_is_filled_by_a_snapshot() {
 }
 
 #[test]
-fn a_snapshot_whose_stream_report_or_receiver_is_lost_comes_again() {
+fn failed_snapshot_transfer_is_retried() {
     for seed in 1..200_u64 {
         let mut room = room(0);
         room.tick(12);
@@ -139,24 +145,24 @@ fn a_snapshot_whose_stream_report_or_receiver_is_lost_comes_again() {
             ticks += 1;
             room.tick(1);
             let luck = ticks > bad_until;
-            room.carry(|| match draw(4) {
-                _ if luck => Fate::Arrives,
-                0 => Fate::Fails,
-                1 => Fate::Forgotten,
-                2 => Fate::NotNow,
-                _ => Fate::Arrives,
+            room.run_snapshot_actions(|| match draw(4) {
+                _ if luck => TransferOutcome::Arrives,
+                0 => TransferOutcome::Fails,
+                1 => TransferOutcome::ReceiverCrashes,
+                2 => TransferOutcome::DriverBusy,
+                _ => TransferOutcome::Arrives,
             });
             if !luck && draw(40) == 0 {
-                room.deaf = [None, Some(2)][draw(2) as usize];
+                room.dropping_inbound = [None, Some(2)][draw(2) as usize];
             } else if luck {
-                room.deaf = None;
+                room.dropping_inbound = None;
             }
         }
     }
 }
 
 /// Brings peer 3 to where its snapshot is being installed.
-fn installing(room: &mut Room) -> Made {
+fn installing(room: &mut TestCluster) -> SnapshotMeta {
     room.tick(12);
     room.leave_behind();
     for _ in 0..40 {
@@ -168,16 +174,16 @@ fn installing(room: &mut Room) -> Made {
         if let Some((2, Action::Snapshot(SnapshotAction::Install(made)))) = install {
             return made;
         }
-        room.carry(|| Fate::Arrives);
+        room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     panic!("no snapshot is installed");
 }
 
 #[test]
-fn until_it_is_installed_nothing_is_written_answered_or_campaigned_with() {
+fn no_writes_acks_or_campaigns_during_install() {
     let mut room = room(0);
     let made = installing(&mut room);
-    let matched = |room: &Room| room.groups[0].status().peers[1].matched;
+    let matched = |room: &TestCluster| room.groups[0].status().peers[1].matched;
     assert!(matched(&room) < made.index, "nothing is acknowledged yet");
     room.handle(0, Input::Propose(vec![proposal(60, 10)]));
     // Everybody else falls silent; a replica between two logs neither campaigns nor gives up its disk.
@@ -234,9 +240,9 @@ fn a_snapshot_that_comes_too_late_is_discarded() {
             if let SnapshotAction::Send { message, .. } = &action {
                 late = Some(message.clone());
             }
-            room.carry_one(k, action, &mut || Fate::Arrives);
+            room.run_snapshot_action(k, action, &mut || TransferOutcome::Arrives);
         }
-        room.carry(|| Fate::Arrives);
+        room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert_eq!(room.groups[2].status().applied, 11);
     let message = *late.expect("one was sent");
@@ -249,7 +255,7 @@ fn a_snapshot_that_comes_too_late_is_discarded() {
 }
 
 #[test]
-fn a_snapshot_that_was_not_staged_is_no_snapshot() {
+fn unstaged_snapshot_message_is_ignored() {
     let mut room = room(0);
     room.tick(12);
     let mut message = Message {
@@ -259,7 +265,7 @@ fn a_snapshot_that_was_not_staged_is_no_snapshot() {
         ..Message::default()
     };
     message.set_msg_type(MessageType::MsgSnapshot);
-    let made = Made {
+    let made = SnapshotMeta {
         id: 1,
         index: 500,
         term: room.groups[0].term(),
@@ -273,7 +279,7 @@ fn a_snapshot_that_was_not_staged_is_no_snapshot() {
 }
 
 #[test]
-fn the_log_waits_for_a_snapshot_that_is_on_its_way_and_mail_is_slowed_meanwhile() {
+fn inflight_snapshot_holds_truncation_and_throttles_mail() {
     let mut room = room(0);
     room.tick(12);
     room.leave_behind();
@@ -285,11 +291,11 @@ fn the_log_waits_for_a_snapshot_that_is_on_its_way_and_mail_is_slowed_meanwhile(
         };
         sent = room.events.extract_if(.., send).next();
         if sent.is_none() {
-            room.carry(|| Fate::Arrives);
+            room.run_snapshot_actions(|| TransferOutcome::Arrives);
         }
     }
     // The disk is beyond its budget: without a report of progress, mail is told to come again; a settle is not.
-    let truncate = |room: &mut Room| {
+    let truncate = |room: &mut TestCluster| {
         let (upto, over_budget) = (room.groups[0].status().applied, true);
         room.handle(0, Input::Truncate { upto, over_budget });
     };
@@ -300,7 +306,7 @@ fn the_log_waits_for_a_snapshot_that_is_on_its_way_and_mail_is_slowed_meanwhile(
             event.1,
             Action::Refused {
                 ticket: 70,
-                why: Refusal::Busy
+                reason: ProposalRejection::Busy
             }
         )
     };
@@ -324,10 +330,10 @@ fn the_log_waits_for_a_snapshot_that_is_on_its_way_and_mail_is_slowed_meanwhile(
     let Some((k, Action::Snapshot(send))) = sent else {
         panic!("it was sent");
     };
-    room.carry_one(k, send, &mut || Fate::Arrives);
+    room.run_snapshot_action(k, send, &mut || TransferOutcome::Arrives);
     for _ in 0..20 {
         room.tick(1);
-        room.carry(|| Fate::Arrives);
+        room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert_eq!(room.groups[2].status().applied, 13);
     truncate(&mut room);
@@ -354,7 +360,7 @@ fn a_leader_that_steps_down_drops_its_snapshots() {
             .map(|p| (p.peer, p.snapshot))
             .collect();
         assert_eq!(making[&3], None);
-        room.carry(|| Fate::Arrives);
+        room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert!(room.groups[0].status().peers[1].snapshot.is_some());
     room.handle(0, Input::TransferLeader { to: Some(2) });
@@ -367,13 +373,13 @@ fn a_leader_that_steps_down_drops_its_snapshots() {
 }
 
 #[test]
-fn a_new_replica_that_the_log_cannot_fill_takes_the_members_of_its_snapshot() {
+fn new_replica_takes_membership_from_snapshot() {
     let mut groups: Vec<Group> = (1..=3)
         .map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20))
         .collect();
     // It is made with the members that the group's log began with.
     groups.push(group(config(4, &[1, 2, 3]), 1 << 20));
-    let mut room = Room::new(groups);
+    let mut room = TestCluster::new(groups);
     room.dead = Some(3);
     room.tick(12);
     for ticket in 0..10 {
@@ -395,7 +401,7 @@ fn a_new_replica_that_the_log_cannot_fill_takes_the_members_of_its_snapshot() {
     let mut carried = 0;
     for _ in 0..400 {
         room.tick(1);
-        carried += room.carry(|| Fate::Arrives);
+        carried += room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert!(carried >= 3, "made, sent, installed: {carried}");
     assert!(
@@ -407,20 +413,20 @@ fn a_new_replica_that_the_log_cannot_fill_takes_the_members_of_its_snapshot() {
         assert_eq!(voters, BTreeSet::from([1, 2, 4]), "{k}");
     }
     // It answers for the group like any other.
-    room.deaf = Some(1);
+    room.dropping_inbound = Some(1);
     room.handle(0, Input::Propose(vec![proposal(50, 10)]));
     room.tick(4);
     assert!(room.committed(50));
 }
 
 #[test]
-fn who_stops_or_loses_a_follower_drops_the_snapshots_that_were_made() {
+fn stop_or_follower_removal_drops_snapshots() {
     for leaves in [false, true] {
         let mut room = room(0);
-        room.deaf = Some(2);
+        room.dropping_inbound = Some(2);
         room.tick(12);
         room.leave_behind();
-        let dropped = |room: &Room| {
+        let dropped = |room: &TestCluster| {
             let is = |event: &(usize, Action)| {
                 matches!(event, (0, Action::Snapshot(SnapshotAction::Drop { .. })))
             };
@@ -430,7 +436,7 @@ fn who_stops_or_loses_a_follower_drops_the_snapshots_that_were_made() {
         for _ in 0..8 {
             room.tick(1);
             if made == 0 {
-                made = room.carry(|| Fate::Arrives);
+                made = room.run_snapshot_actions(|| TransferOutcome::Arrives);
             }
         }
         assert_eq!(made, 1, "made, and now on its way or offered");
@@ -458,19 +464,19 @@ fn who_stops_or_loses_a_follower_drops_the_snapshots_that_were_made() {
 fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
     let mut room = room(0);
     let made = installing(&mut room);
-    let truncate = |room: &mut Room| {
+    let truncate = |room: &mut TestCluster| {
         let (upto, over_budget) = (room.groups[0].status().applied, true);
         room.handle(0, Input::Truncate { upto, over_budget });
     };
     // It answers, and does not count as silent.
     room.groups[0].config.limits.silent_ticks = 1_000;
     truncate(&mut room);
-    let busy = |room: &Room| {
+    let busy = |room: &TestCluster| {
         let is = |event: &&(usize, Action)| {
             matches!(
                 event.1,
                 Action::Refused {
-                    why: Refusal::Busy,
+                    reason: ProposalRejection::Busy,
                     ..
                 }
             )

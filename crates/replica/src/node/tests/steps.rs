@@ -1,6 +1,6 @@
 //! Members that change: each step, and a leader that dies between any two of them.
 
-use super::super::tests::{Room, config, group};
+use super::super::tests::{TestCluster, config, group};
 use super::super::*;
 use super::*;
 
@@ -21,8 +21,8 @@ fn plan(voters: &[u64]) -> Plan {
     }
 }
 
-fn step(own: u64, members: &Membership, plan: &Plan) -> Option<Step> {
-    let sight = Sight {
+fn step(own: u64, members: &Membership, plan: &Plan) -> Option<MembershipStep> {
+    let sight = PeerView {
         own,
         ready: &|_| true,
         alive: &|_| true,
@@ -31,47 +31,53 @@ fn step(own: u64, members: &Membership, plan: &Plan) -> Option<Step> {
 }
 
 #[test]
-fn a_copy_moves_by_learner_swap_leave_and_drop() {
+fn replica_moves_via_learner_and_joint_consensus() {
     let wanted = plan(&[1, 2, 4]);
     let ask = |members: &Membership| step(1, members, &wanted);
     assert_eq!(
         ask(&members(&[1, 2, 3], &[], &[])),
-        Some(Step::AddLearner(4))
+        Some(MembershipStep::AddLearner(4))
     );
-    let swap = Step::Swap {
+    let swap = MembershipStep::Swap {
         promote: vec![4],
         demote: vec![3],
     };
     assert_eq!(ask(&members(&[1, 2, 3], &[4], &[])), Some(swap));
     let joint = members(&[1, 2, 4], &[], &[1, 2, 3]);
-    assert_eq!(ask(&joint), Some(Step::LeaveJoint));
-    assert_eq!(ask(&members(&[1, 2, 4], &[3], &[])), Some(Step::Drop(3)));
+    assert_eq!(ask(&joint), Some(MembershipStep::LeaveJoint));
+    assert_eq!(
+        ask(&members(&[1, 2, 4], &[3], &[])),
+        Some(MembershipStep::Drop(3))
+    );
     assert_eq!(ask(&members(&[1, 2, 4], &[], &[])), None);
 }
 
 #[test]
-fn a_leader_that_goes_hands_over_when_the_new_one_is_whole_and_never_removes_itself() {
+fn outgoing_leader_transfers_instead_of_removing_itself() {
     let wanted = plan(&[2, 3, 4]);
     let ask = |own, members: &Membership| step(own, members, &wanted);
     assert_eq!(
         ask(1, &members(&[1, 2, 3], &[], &[])),
-        Some(Step::AddLearner(4))
+        Some(MembershipStep::AddLearner(4))
     );
-    assert_eq!(ask(1, &members(&[1, 2, 3], &[4], &[])), Some(Step::Lead(2)));
+    assert_eq!(
+        ask(1, &members(&[1, 2, 3], &[4], &[])),
+        Some(MembershipStep::Lead(2))
+    );
     // Elected in the joint configuration that another began.
     assert_eq!(
         ask(1, &members(&[2, 3, 4], &[], &[1, 2, 3])),
-        Some(Step::Lead(2))
+        Some(MembershipStep::Lead(2))
     );
 }
 
 /// Two copies moved at once, and the disk of the only one that was to stay was lost: the leader, which was to go, waited for it
 /// for ever. Found by the simulation (churn).
 #[test]
-fn a_leader_that_goes_does_not_wait_for_an_heir_that_is_lost() {
+fn outgoing_leader_does_not_wait_for_lost_successor() {
     let wanted = plan(&[2, 5, 7]);
     let ask = |own, members: &Membership| {
-        let sight = Sight {
+        let sight = PeerView {
             own,
             ready: &|_| true,
             alive: &|peer| peer != 2,
@@ -80,15 +86,15 @@ fn a_leader_that_goes_does_not_wait_for_an_heir_that_is_lost() {
     };
     let swap = |promote: &[u64], demote: &[u64]| {
         let (promote, demote) = (promote.to_vec(), demote.to_vec());
-        Some(Step::Swap { promote, demote })
+        Some(MembershipStep::Swap { promote, demote })
     };
     let now = members(&[1, 2, 3], &[5, 7], &[]);
     assert_eq!(ask(3, &now), swap(&[5, 7], &[]));
     let all = members(&[1, 2, 3, 5, 7], &[], &[]);
-    assert_eq!(ask(3, &all), Some(Step::Lead(5)));
+    assert_eq!(ask(3, &all), Some(MembershipStep::Lead(5)));
     assert_eq!(ask(5, &all), swap(&[], &[1, 3]));
     // Without anybody to promote there is nothing to do but to wait.
-    let sight = Sight {
+    let sight = PeerView {
         own: 1,
         ready: &|_| true,
         alive: &|peer| peer == 1,
@@ -98,16 +104,16 @@ fn a_leader_that_goes_does_not_wait_for_an_heir_that_is_lost() {
 }
 
 #[test]
-fn one_copy_moves_too() {
+fn single_replica_group_can_move() {
     let wanted = plan(&[2]);
     let swap = |promote: &[u64], demote: &[u64]| {
         let (promote, demote) = (promote.to_vec(), demote.to_vec());
-        Some(Step::Swap { promote, demote })
+        Some(MembershipStep::Swap { promote, demote })
     };
     assert_eq!(step(1, &members(&[1], &[2], &[]), &wanted), swap(&[2], &[]));
     assert_eq!(
         step(1, &members(&[1, 2], &[], &[]), &wanted),
-        Some(Step::Lead(2))
+        Some(MembershipStep::Lead(2))
     );
     assert_eq!(
         step(2, &members(&[1, 2], &[], &[]), &wanted),
@@ -116,11 +122,11 @@ fn one_copy_moves_too() {
 }
 
 #[test]
-fn nothing_is_swapped_for_a_learner_that_lags_or_towards_a_majority_that_is_silent() {
+fn swap_requires_ready_learner_and_live_majority() {
     let now = members(&[1, 2, 3], &[4], &[]);
     let ask = |ready: bool, alive: &dyn Fn(u64) -> bool| {
         let ready = move |_| ready;
-        let sight = Sight {
+        let sight = PeerView {
             own: 1,
             ready: &ready,
             alive,
@@ -136,21 +142,21 @@ fn nothing_is_swapped_for_a_learner_that_lags_or_towards_a_majority_that_is_sile
 }
 
 /// Peers 1 to `count`, of which the first three are the group.
-fn room(count: u64) -> Room {
-    Room::new(
+fn room(count: u64) -> TestCluster {
+    TestCluster::new(
         (1..=count)
             .map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20))
             .collect(),
     )
 }
 
-fn tell(room: &mut Room, plan: &Plan) {
+fn send_plan(room: &mut TestCluster, plan: &Plan) {
     for k in 0..room.groups.len() {
         room.handle(k, Input::Plan(plan.clone()));
     }
 }
 
-fn arrived(room: &Room, voters: &[u64]) -> bool {
+fn has_converged(room: &TestCluster, voters: &[u64]) -> bool {
     let leader = room.leader().map(|k| &room.groups[k]);
     leader.is_some_and(|leader| {
         let mut now = leader.members().clone();
@@ -160,7 +166,7 @@ fn arrived(room: &Room, voters: &[u64]) -> bool {
 }
 
 #[test]
-fn three_become_others_one_after_another_and_what_was_committed_stays() {
+fn replacing_all_replicas_keeps_committed_entries() {
     let mut room = room(6);
     room.tick(12);
     room.handle(
@@ -172,10 +178,10 @@ fn three_become_others_one_after_another_and_what_was_committed_stays() {
             version,
             ..plan(&voters)
         };
-        tell(&mut room, &plan);
+        send_plan(&mut room, &plan);
         room.tick(150);
         assert!(
-            arrived(&room, &voters),
+            has_converged(&room, &voters),
             "{version}: {:?}",
             room.leader().map(|k| room.groups[k].members())
         );
@@ -187,51 +193,52 @@ fn three_become_others_one_after_another_and_what_was_committed_stays() {
 }
 
 #[test]
-fn an_older_plan_is_not_listened_to() {
+fn older_plan_is_ignored() {
     let mut room = room(4);
     room.tick(12);
     let newer = Plan {
         version: 2,
         ..plan(&[1, 2, 4])
     };
-    tell(&mut room, &newer);
-    tell(&mut room, &plan(&[1, 2, 3]));
+    send_plan(&mut room, &newer);
+    send_plan(&mut room, &plan(&[1, 2, 3]));
     room.tick(120);
-    assert!(arrived(&room, &[1, 2, 4]));
+    assert!(has_converged(&room, &[1, 2, 4]));
 }
 
 /// The control group's leader, cut off, says that the members were settled without a replica; a leader with an older plan
 /// has taken it back since. Destroyed, it would leave what only it and one other have on one disk.
 #[test]
-fn a_replica_that_a_leader_counts_on_is_needed_and_one_that_left_is_not() {
+fn only_current_members_are_needed() {
     let mut room = room(4);
     room.tick(12);
     let there = Plan {
         version: 2,
         ..plan(&[1, 2, 4])
     };
-    tell(&mut room, &there);
+    send_plan(&mut room, &there);
     room.tick(150);
-    assert!(arrived(&room, &[1, 2, 4]));
-    let needed = |room: &Room| -> Vec<bool> { room.groups.iter().map(Group::is_needed).collect() };
+    assert!(has_converged(&room, &[1, 2, 4]));
+    let needed =
+        |room: &TestCluster| -> Vec<bool> { room.groups.iter().map(Group::is_needed).collect() };
     assert_eq!(needed(&room), [true, true, false, true]);
     let back = Plan {
         version: 3,
         ..plan(&[1, 2, 3])
     };
-    tell(&mut room, &back);
+    send_plan(&mut room, &back);
     room.tick(150);
-    assert!(arrived(&room, &[1, 2, 3]));
+    assert!(has_converged(&room, &[1, 2, 3]));
     assert_eq!(needed(&room), [true, true, true, false]);
 }
 
 /// etcd#12136, redpanda#6798: stuck in a joint configuration when its leader died there.
 #[test]
-fn whoever_leads_next_finishes_what_a_leader_began_wherever_it_died() {
+fn new_leader_completes_interrupted_membership_change() {
     for died_after in 0..120 {
         let mut room = room(4);
         room.tick(12);
-        tell(&mut room, &plan(&[1, 2, 4]));
+        send_plan(&mut room, &plan(&[1, 2, 4]));
         room.tick(died_after);
         let Some(leader) = room.leader() else {
             continue;
@@ -255,7 +262,7 @@ fn whoever_leads_next_finishes_what_a_leader_began_wherever_it_died() {
 }
 
 #[test]
-fn the_one_that_should_lead_does_after_a_while() {
+fn preferred_leader_takes_over_after_delay() {
     let mut room = room(3);
     room.tick(12);
     assert_eq!(room.leader(), Some(0));
@@ -263,7 +270,7 @@ fn the_one_that_should_lead_does_after_a_while() {
         leader: 3,
         ..plan(&[1, 2, 3])
     };
-    tell(&mut room, &preferred);
+    send_plan(&mut room, &preferred);
     room.tick(50);
     assert_eq!(room.leader(), Some(0), "not at once");
     room.tick(80);

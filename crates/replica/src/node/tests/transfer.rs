@@ -6,11 +6,11 @@ use super::*;
 #[test]
 fn a_leader_hands_over_at_any_tick_while_responses_are_late() {
     for ticks in 0..24 {
-        let mut room = Room::of_three();
+        let mut room = TestCluster::of_three();
         room.tick(12 + ticks);
-        room.deaf = Some(0);
+        room.dropping_inbound = Some(0);
         room.tick(2);
-        room.deaf = None;
+        room.dropping_inbound = None;
         room.handle(0, Input::TransferLeader { to: None });
         assert_eq!(room.leader(), Some(1), "after {ticks} ticks");
     }

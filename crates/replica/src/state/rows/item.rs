@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use mail::{Notify, RecipientDsn};
-use queue::{Item, LeaseSessionId, Mark, Owner, Recipient, RecipientResult, State, Token, Verdict};
+use queue::{
+    Item, ItemState, LeaseSessionId, LeaseToken, Owner, PendingAction, Recipient, RecipientResult,
+    Verdict,
+};
 
 use super::*;
 
@@ -17,11 +20,11 @@ impl Row for Item {
     fn write(&self, out: &mut Vec<u8>) {
         put_text(out, self.destination.as_str());
         match &self.state {
-            State::Waiting { due } => {
+            ItemState::Waiting { due } => {
                 out.push(0);
                 put_time(out, *due);
             }
-            State::Leased {
+            ItemState::Leased {
                 session,
                 token,
                 deadline,
@@ -31,29 +34,29 @@ impl Row for Item {
                     put_number(out, n);
                 }
             }
-            State::Held { reason } => {
+            ItemState::Held { reason } => {
                 out.push(2);
                 put_text(out, reason);
             }
-            State::Settled => out.push(3),
+            ItemState::Settled => out.push(3),
         }
-        for n in [self.attempts, self.unreached, self.lost] {
+        for n in [self.attempts, self.unreached, self.lost_attempts] {
             put_number(out, u64::from(n));
         }
-        match &self.mark {
+        match &self.pending_action {
             None => out.push(0),
-            Some(Mark::Hold { reason }) => {
+            Some(PendingAction::Hold { reason }) => {
                 out.push(1);
                 put_text(out, reason);
             }
-            Some(Mark::Drop) => out.push(2),
+            Some(PendingAction::Drop) => out.push(2),
         }
         put_number(out, u64::from(self.recipients));
         put_number(out, u64::from(self.recipients_left));
         out.push(u8::from(self.notice_sent));
         put_time(out, self.timer);
         put_text(out, &self.reason);
-        if self.owner.is_none() && self.untold == 0 {
+        if self.owner.is_none() && self.unreported == 0 {
             return;
         }
         put_option(out, self.owner.as_deref(), |out, owner| {
@@ -61,43 +64,43 @@ impl Row for Item {
                 put_text(out, text);
             }
         });
-        put_number(out, u64::from(self.untold));
+        put_number(out, u64::from(self.unreported));
     }
 
     fn read(from: &mut Reader<'_>) -> Option<Item> {
         let mut item = Item {
             destination: intern::destination(from.str()?),
             state: match from.byte()? {
-                0 => State::Waiting { due: time(from)? },
-                1 => State::Leased {
+                0 => ItemState::Waiting { due: time(from)? },
+                1 => ItemState::Leased {
                     session: LeaseSessionId(from.number()?),
-                    token: Token(from.number()?),
+                    token: LeaseToken(from.number()?),
                     deadline: time(from)?,
                 },
-                2 => State::Held {
+                2 => ItemState::Held {
                     reason: from.text()?,
                 },
-                3 => State::Settled,
+                3 => ItemState::Settled,
                 _ => return None,
             },
-            attempts: from.small()?,
-            unreached: from.small()?,
-            lost: from.small()?,
-            mark: match from.byte()? {
+            attempts: from.number_u32()?,
+            unreached: from.number_u32()?,
+            lost_attempts: from.number_u32()?,
+            pending_action: match from.byte()? {
                 0 => None,
-                1 => Some(Mark::Hold {
+                1 => Some(PendingAction::Hold {
                     reason: from.text()?,
                 }),
-                2 => Some(Mark::Drop),
+                2 => Some(PendingAction::Drop),
                 _ => return None,
             },
-            recipients: from.small()?,
-            recipients_left: from.small()?,
+            recipients: from.number_u32()?,
+            recipients_left: from.number_u32()?,
             notice_sent: from.flag()?,
             timer: time(from)?,
             reason: from.text()?,
             owner: None,
-            untold: 0,
+            unreported: 0,
         };
         if !from.is_at_end() {
             let next = |from: &mut Reader<'_>| from.str().map(intern::text);
@@ -109,7 +112,7 @@ impl Row for Item {
                 })
             })?
             .map(Arc::new);
-            item.untold = from.small()?;
+            item.unreported = from.number_u32()?;
         }
         Some(item)
     }
@@ -126,7 +129,7 @@ impl Row for Recipient {
         if let Some(result) = &self.result {
             result.write(out);
         }
-        if self.dsn.is_none() && self.untold.is_none() {
+        if self.dsn.is_none() && self.unreported_since.is_none() {
             return;
         }
         put_option(out, self.dsn.as_deref(), |out, dsn| {
@@ -135,7 +138,9 @@ impl Row for Recipient {
             });
             put_text(out, &dsn.original);
         });
-        put_option(out, self.untold.as_ref(), |out, at| put_time(out, *at));
+        put_option(out, self.unreported_since.as_ref(), |out, at| {
+            put_time(out, *at)
+        });
     }
 
     fn read(from: &mut Reader<'_>) -> Option<Recipient> {
@@ -153,7 +158,7 @@ impl Row for Recipient {
             address,
             result,
             dsn,
-            untold,
+            unreported_since: untold,
         })
     }
 
@@ -196,7 +201,7 @@ impl Row for RecipientResult {
 
     fn read(from: &mut Reader<'_>) -> Option<RecipientResult> {
         let mut result = RecipientResult {
-            recipient: from.small()?,
+            recipient: from.number_u32()?,
             verdict: match from.byte()? {
                 1 => Verdict::Delivered,
                 2 => Verdict::Deferred,
@@ -209,10 +214,10 @@ impl Row for RecipientResult {
             remote_host: intern::text(from.str()?),
             remote_address: intern::text(from.str()?),
             tls: intern::text(from.str()?),
-            connect_ms: from.small()?,
-            total_ms: from.small()?,
+            connect_ms: from.number_u32()?,
+            total_ms: from.number_u32()?,
             dkim_selectors: {
-                let count = from.small()?;
+                let count = from.number_u32()?;
                 (0..count)
                     .map(|_| from.str().map(intern::text))
                     .collect::<Option<_>>()?

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use mail::{Digest, Head, MessageDsn, Returned};
-use queue::{Message, Origin, Untold};
+use mail::{Digest, HeadDigest, MessageDsn, ReturnContent};
+use queue::{Message, Origin, PendingDsn};
 
 use super::*;
 
 fn message_dsn(from: &mut Reader<'_>) -> Option<MessageDsn> {
     let returned = match from.byte()? {
         0 => None,
-        1 => Some(Returned::Whole),
-        2 => Some(Returned::Header),
+        1 => Some(ReturnContent::Whole),
+        2 => Some(ReturnContent::Header),
         _ => return None,
     };
     let envid = from.str()?.to_owned();
@@ -38,7 +38,7 @@ impl Row for Message {
         put_ending(out, self.ending);
         put_origin(out, &self.origin);
         put_text(out, &self.trace_context);
-        if self.head.is_none() && self.dsn.is_none() && self.untold.is_none() {
+        if self.head.is_none() && self.dsn.is_none() && self.pending_dsn.is_none() {
             return;
         }
         put_option(out, self.head.as_ref(), |out, head| {
@@ -48,12 +48,12 @@ impl Row for Message {
         put_option(out, self.dsn.as_deref(), |out, dsn| {
             out.push(match dsn.returned {
                 None => 0,
-                Some(Returned::Whole) => 1,
-                Some(Returned::Header) => 2,
+                Some(ReturnContent::Whole) => 1,
+                Some(ReturnContent::Header) => 2,
             });
             put_text(out, &dsn.envid);
         });
-        put_option(out, self.untold.as_ref(), |out, untold| {
+        put_option(out, self.pending_dsn.as_ref(), |out, untold| {
             put_number(out, u64::from(untold.recipients));
             put_number(out, u64::from(untold.items));
             put_time(out, untold.due);
@@ -65,7 +65,8 @@ impl Row for Message {
         let (priority, return_path) = (from.byte()? as i8, from.text()?);
         let (arrived, appended, expires) = (time(from)?, time(from)?, time(from)?);
         let (noticed, notice) = (from.flag()?, time(from)?);
-        let (size, digest, header_size) = (from.number()?, Digest(from.fixed()?), from.small()?);
+        let (size, digest, header_size) =
+            (from.number()?, Digest(from.fixed()?), from.number_u32()?);
         let (eight_bit, smtputf8, is_report) = (from.flag()?, from.flag()?, from.flag()?);
         let mut message = Message {
             tenant,
@@ -83,24 +84,24 @@ impl Row for Message {
             smtputf8,
             is_report,
             body: extents(from)?,
-            items_left: from.small()?,
+            items_left: from.number_u32()?,
             ending: ending(from)?,
             origin: Arc::new(origin(from)?),
             trace_context: from.text()?,
             head: None,
             dsn: None,
-            untold: None,
+            pending_dsn: None,
         };
         if !from.is_at_end() {
             message.head = option(from, |from| {
-                let (size, digest) = (from.small()?, Digest(from.fixed()?));
-                Some(Head { size, digest })
+                let (size, digest) = (from.number_u32()?, Digest(from.fixed()?));
+                Some(HeadDigest { size, digest })
             })?;
             message.dsn = option(from, message_dsn)?.map(Arc::new);
-            message.untold = option(from, |from| {
-                Some(Untold {
-                    recipients: from.small()?,
-                    items: from.small()?,
+            message.pending_dsn = option(from, |from| {
+                Some(PendingDsn {
+                    recipients: from.number_u32()?,
+                    items: from.number_u32()?,
                     due: time(from)?,
                 })
             })?;

@@ -24,7 +24,7 @@ impl Row for Record {
 
     fn read(from: &mut Reader<'_>) -> Option<Record> {
         let (revision, expires) = (from.number()?, option(from, time)?);
-        let length = from.small()? as usize;
+        let length = from.number_u32()? as usize;
         Some(Record {
             value: Bytes::copy_from_slice(from.bytes(length)?),
             revision,

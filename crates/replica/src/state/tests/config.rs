@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Bench;
+use super::TestStore;
 use crate::state::{ConfigRow, GroupState};
 
 fn name(n: usize) -> Arc<str> {
@@ -15,8 +15,8 @@ fn documents(group: &GroupState) -> BTreeMap<Arc<str>, Vec<u8>> {
 }
 
 #[test]
-fn rows_of_any_length_are_there_again_after_a_start() {
-    let mut bench = Bench::new(1);
+fn config_rows_of_any_length_survive_restart() {
+    let mut bench = TestStore::new(1);
     let mut wanted: BTreeMap<Arc<str>, Vec<u8>> = BTreeMap::new();
     let lengths = [1, 2047, 2048, 2049, 33_000, 5_000];
     for (n, length) in lengths.into_iter().enumerate() {
@@ -26,7 +26,7 @@ fn rows_of_any_length_are_there_again_after_a_start() {
     }
     // The same name as a writer is another row.
     bench.groups[0].set_config(ConfigRow::Writer, &name(0), Some(b"writer"));
-    let look = |bench: &Bench, wanted: &BTreeMap<Arc<str>, Vec<u8>>| {
+    let look = |bench: &TestStore, wanted: &BTreeMap<Arc<str>, Vec<u8>>| {
         assert_eq!(&documents(&bench.groups[0]), wanted);
         let writers = bench.groups[0].config(ConfigRow::Writer);
         assert_eq!(writers, BTreeMap::from([(name(0), b"writer".to_vec())]));
@@ -52,8 +52,8 @@ fn rows_of_any_length_are_there_again_after_a_start() {
 }
 
 #[test]
-fn more_rows_than_one_look_takes_and_all_of_them_in_a_snapshot() {
-    let mut bench = Bench::new(1);
+fn multiple_pages_of_rows_are_read_and_exported() {
+    let mut bench = TestStore::new(1);
     for n in 0..2_500 {
         bench.groups[0].set_config(ConfigRow::Document, &name(n), Some(&[1; 2_100]));
     }
@@ -61,13 +61,13 @@ fn more_rows_than_one_look_takes_and_all_of_them_in_a_snapshot() {
     bench.flush();
     assert_eq!(documents(&bench.groups[0]).len(), 2_500);
 
-    let receiver = Bench::new(1);
+    let receiver = TestStore::new(1);
     let export = bench.store().export(1).unwrap().expect("it has rows");
     let mut import = receiver.store().importer().begin(1).unwrap();
     let taken = export.rows(|table, key, value| import.row(table, key, value));
     taken.unwrap();
     let switched = import.switch(export.applied).unwrap();
-    receiver.store().switched(switched);
+    receiver.store().finish_import(switched);
     let group = receiver.store().group(1).unwrap();
     assert_eq!(documents(&group), documents(&bench.groups[0]));
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mail::{Destination, Ulid};
 use queue::*;
 
-use super::Bench;
+use super::TestStore;
 use super::life::{apply_to, facts};
 use crate::state::GroupState;
 
@@ -73,9 +73,9 @@ fn grant(n: u64) -> Command {
         session: LeaseSessionId(1),
         items: vec![(item(n), Timestamp(2_000_000))],
     }];
-    Command::Window(Window {
+    Command::LeaseBatch(LeaseBatch {
         grants,
-        ..Window::default()
+        ..LeaseBatch::default()
     })
 }
 
@@ -101,7 +101,7 @@ fn settle(n: u64, token: u64) -> Command {
     };
     Command::Settle(vec![SettleItem {
         item: item(n),
-        token: Token(token),
+        token: LeaseToken(token),
         session: LeaseSessionId(1),
         release: false,
         results: vec![result],
@@ -156,7 +156,7 @@ fn thread_ns() -> u64 {
 #[ignore = "a measurement"]
 fn whole_life_of_200_000_messages() {
     let steps = entries();
-    let mut bench = Bench::new(GROUPS as u32);
+    let mut bench = TestStore::new(GROUPS as u32);
     let (mut decode, mut apply, mut flush, mut rows, mut settled) = (0, 0, 0, 0, 0);
     for (number, window) in steps.chunks(WINDOW as usize * 3).enumerate() {
         let take =

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use queue::*;
 use wal::Location;
 
-use super::{Bench, contents};
+use super::{TestStore, contents};
 use crate::state::GroupState;
 
 /// Which of the few messages, and what about it.
@@ -169,13 +169,13 @@ impl Leader {
                     session: session(s),
                     items: vec![(item(m, n), retry)],
                 }];
-                Command::Window(Window {
+                Command::LeaseBatch(LeaseBatch {
                     grants,
-                    ..Window::default()
+                    ..LeaseBatch::default()
                 })
             }
             Step::Settle(m, n, verdict) => {
-                let Some(State::Leased { session, token, .. }) =
+                let Some(ItemState::Leased { session, token, .. }) =
                     rows.items().get(&item(m, n)).map(|item| item.state.clone())
                 else {
                     return None;
@@ -299,7 +299,7 @@ proptest! {
 
     #[test]
     fn durable_rows_equal_rows_in_memory(steps in vec((0..2_usize, step()), 1..120)) {
-        let mut bench = Bench::new(2);
+        let mut bench = TestStore::new(2);
         let mut histories = [History::default(), History::default()];
         let mut frozen = None;
         for (which, step) in &steps {
@@ -347,7 +347,7 @@ fn check_bodies(group: &mut GroupState) {
     let mut bytes: BTreeMap<u64, u64> = BTreeMap::new();
     live.for_each(|extent| *bytes.entry(extent.index).or_default() += extent.length);
     let kept: Vec<_> = group
-        .kept_from(0, 1000)
+        .live_bodies_from(0, 1000)
         .into_iter()
         .map(|(index, at)| (index, at.segment))
         .collect();

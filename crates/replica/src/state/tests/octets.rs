@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use mail::{Destination, Digest, Head, MessageDsn, Notify, RecipientDsn, Returned, Ulid};
+use mail::{
+    Destination, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid,
+};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -41,14 +43,14 @@ fn due() -> impl Strategy<Value = DueKey> {
     )
 }
 
-fn holds<K: Key + std::fmt::Debug>(a: K, b: K) -> Result<(), TestCaseError> {
+fn check_key_encoding<K: Key + std::fmt::Debug>(a: K, b: K) -> Result<(), TestCaseError> {
     let (x, y) = (key::prefixed(7, &a), key::prefixed(7, &b));
     prop_assert_eq!(x.cmp(&y), a.cmp(&b));
     prop_assert_eq!(key::parse::<K>(&x), Some(a));
     Ok(())
 }
 
-fn comes_back<R: Row + PartialEq + std::fmt::Debug>(row: R) -> Result<(), TestCaseError> {
+fn check_round_trip<R: Row + PartialEq + std::fmt::Debug>(row: R) -> Result<(), TestCaseError> {
     let bytes = codec::encode(&row);
     prop_assert_eq!(codec::decode::<R>(&bytes), Some(row));
     prop_assert!(codec::decode::<R>(&bytes[..bytes.len() - 1]).is_none());
@@ -88,25 +90,25 @@ fn result() -> impl Strategy<Value = RecipientResult> {
         })
 }
 
-fn state() -> impl Strategy<Value = State> {
+fn state() -> impl Strategy<Value = ItemState> {
     prop_oneof![
-        number().prop_map(|due| State::Waiting {
+        number().prop_map(|due| ItemState::Waiting {
             due: Timestamp(due)
         }),
-        any::<[u64; 3]>().prop_map(|[session, token, deadline]| State::Leased {
+        any::<[u64; 3]>().prop_map(|[session, token, deadline]| ItemState::Leased {
             session: LeaseSessionId(session),
-            token: Token(token),
+            token: LeaseToken(token),
             deadline: Timestamp(deadline)
         }),
-        text().prop_map(|reason| State::Held { reason }),
-        Just(State::Settled),
+        text().prop_map(|reason| ItemState::Held { reason }),
+        Just(ItemState::Settled),
     ]
 }
 
 fn item_row() -> impl Strategy<Value = Item> {
     let mark = prop_oneof![
-        Just(Mark::Drop),
-        text().prop_map(|reason| Mark::Hold { reason })
+        Just(PendingAction::Drop),
+        text().prop_map(|reason| PendingAction::Hold { reason })
     ];
     (
         state(),
@@ -123,8 +125,8 @@ fn item_row() -> impl Strategy<Value = Item> {
                 state,
                 attempts: n[0],
                 unreached: n[1],
-                lost: n[2],
-                mark,
+                lost_attempts: n[2],
+                pending_action: mark,
                 recipients: n[3],
                 recipients_left: n[4],
                 notice_sent,
@@ -137,16 +139,16 @@ fn item_row() -> impl Strategy<Value = Item> {
                         principal: t[2].clone(),
                     })
                 }),
-                untold,
+                unreported: untold,
             },
         )
 }
 
-fn ending() -> impl Strategy<Value = Ending> {
+fn ending() -> impl Strategy<Value = MessageOutcome> {
     prop_oneof![
-        Just(Ending::Delivered),
-        Just(Ending::Failed),
-        Just(Ending::Dropped)
+        Just(MessageOutcome::Delivered),
+        Just(MessageOutcome::Failed),
+        Just(MessageOutcome::Dropped)
     ]
 }
 
@@ -202,17 +204,17 @@ fn message() -> impl Strategy<Value = Message> {
                     edge: word(12),
                 }),
                 trace_context: t[13].clone(),
-                head: later[0].then_some(Head {
+                head: later[0].then_some(HeadDigest {
                     size: n.1,
                     digest: Digest(n.5),
                 }),
                 dsn: later[1].then(|| {
                     Arc::new(MessageDsn {
-                        returned: n.4[0].then_some(Returned::Whole),
+                        returned: n.4[0].then_some(ReturnContent::Whole),
                         envid: word(3),
                     })
                 }),
-                untold: later[2].then_some(Untold {
+                pending_dsn: later[2].then_some(PendingDsn {
                     recipients: n.1,
                     items: n.2,
                     due: Timestamp(n.0[0]),
@@ -224,46 +226,46 @@ fn message() -> impl Strategy<Value = Message> {
 proptest! {
     #[test]
     fn keys_sort_on_disk_as_in_memory(a in due(), b in due(), n in any::<[u32; 2]>()) {
-        holds(a.item, b.item)?;
-        holds(a.item.message, b.item.message)?;
-        holds(a.destination.clone(), b.destination.clone())?;
-        holds((LeaseSessionId(a.minute), a.item), (LeaseSessionId(b.minute), b.item))?;
-        holds(LeaseSessionId(a.minute), LeaseSessionId(b.minute))?;
-        holds(a.minute, b.minute)?;
-        holds(TimerKey { at: a.due, item: a.item }, TimerKey { at: b.due, item: b.item })?;
-        holds(ForgetKey { at: a.due, message: a.item.message }, ForgetKey { at: b.due, message: b.item.message })?;
-        holds(RecipientId { item: a.item, number: n[0] }, RecipientId { item: b.item, number: n[1] })?;
-        holds(a, b)?;
+        check_key_encoding(a.item, b.item)?;
+        check_key_encoding(a.item.message, b.item.message)?;
+        check_key_encoding(a.destination.clone(), b.destination.clone())?;
+        check_key_encoding((LeaseSessionId(a.minute), a.item), (LeaseSessionId(b.minute), b.item))?;
+        check_key_encoding(LeaseSessionId(a.minute), LeaseSessionId(b.minute))?;
+        check_key_encoding(a.minute, b.minute)?;
+        check_key_encoding(TimerKey { at: a.due, item: a.item }, TimerKey { at: b.due, item: b.item })?;
+        check_key_encoding(ForgetKey { at: a.due, message: a.item.message }, ForgetKey { at: b.due, message: b.item.message })?;
+        check_key_encoding(RecipientId { item: a.item, number: n[0] }, RecipientId { item: b.item, number: n[1] })?;
+        check_key_encoding(a, b)?;
     }
 
     #[test]
     fn due_keys_of_one_minute_and_class_differ_in_the_rest(a in due(), b in due()) {
-        holds(a.clone(), DueKey { minute: a.minute, class: a.class.clone(), ..b.clone() })?;
-        holds(a.clone(), DueKey { minute: a.minute, class: a.class.clone(), destination: a.destination.clone(), ..b })?;
+        check_key_encoding(a.clone(), DueKey { minute: a.minute, class: a.class.clone(), ..b.clone() })?;
+        check_key_encoding(a.clone(), DueKey { minute: a.minute, class: a.class.clone(), destination: a.destination.clone(), ..b })?;
     }
 
     #[test]
-    fn rows_come_back(
+    fn rows_round_trip(
         message in message(), item in item_row(), address in text(), result in option::of(result()), chunks in extents(),
         n in any::<[u64; 3]>(), small in any::<([u8; 16], u128)>(), ending in ending(),
     ) {
         let at = Timestamp(n[2]);
-        comes_back(message)?;
-        comes_back(item)?;
-        comes_back(LeaseSession { node: address.clone(), incarnation: small.0, sequence: 3, boot_id: "b".into(), opened: at })?;
+        check_round_trip(message)?;
+        check_round_trip(item)?;
+        check_round_trip(LeaseSession { node: address.clone(), incarnation: small.0, sequence: 3, boot_id: "b".into(), opened: at })?;
         let dsn = small.0[0].is_multiple_of(2).then(|| {
             let notify = Notify::from_bits(small.0[1] % 9);
             Arc::new(RecipientDsn { notify, original: address.to_string() })
         });
         let untold = small.0[2].is_multiple_of(2).then_some(at);
-        comes_back(Recipient { address, result, dsn, untold })?;
-        comes_back(InFlight { token: Token(n[0]), deadline: at })?;
-        comes_back(DestinationCounts { waiting: n[0], leased: n[1], held: n[2] })?;
-        comes_back(Finished { digest: Digest(small.0), forget: at, ending })?;
-        comes_back(Upload { chunks, bytes: n[0], last: at })?;
+        check_round_trip(Recipient { address, result, dsn, unreported_since: untold })?;
+        check_round_trip(InFlight { token: LeaseToken(n[0]), deadline: at })?;
+        check_round_trip(DestinationCounts { waiting: n[0], leased: n[1], held: n[2] })?;
+        check_round_trip(Finished { digest: Digest(small.0), expires_at: at, ending })?;
+        check_round_trip(Upload { chunks, bytes: n[0], last: at })?;
         let (time, sweep_from) = (Timestamp(n[0]), Ulid::from_bytes(small.1.to_be_bytes()));
-        comes_back(ShardState { time, bytes: n[1], held: n[2], sweep_from, sweep_at: at, ..ShardState::default() })?;
-        comes_back(())?;
+        check_round_trip(ShardState { time, bytes: n[1], held: n[2], sweep_from, sweep_at: at, ..ShardState::default() })?;
+        check_round_trip(())?;
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::life::apply_to;
 use super::recovery::append;
-use super::{Bench, contents};
+use super::{TestStore, contents};
 use crate::state::{Store, StoreConfig};
 
 /// What a disk writes as one.
@@ -29,12 +29,12 @@ fn image(dir: &Path) -> Image {
                 dirs.push(path);
                 continue;
             }
-            let mut octets = vec![0; WRITTEN.min(meta.len() as usize)];
+            let mut bytes = vec![0; WRITTEN.min(meta.len() as usize)];
             let file = fs::File::open(&path).unwrap();
-            file.read_exact_at(&mut octets, 0).unwrap();
+            file.read_exact_at(&mut bytes, 0).unwrap();
             files.insert(
                 path.strip_prefix(dir).unwrap().to_owned(),
-                (meta.len(), octets),
+                (meta.len(), bytes),
             );
         }
     }
@@ -42,11 +42,11 @@ fn image(dir: &Path) -> Image {
 }
 
 fn put(image: &Image, dir: &Path) {
-    for (path, (length, octets)) in image {
+    for (path, (length, bytes)) in image {
         let path = dir.join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let file = fs::File::create(&path).unwrap();
-        file.write_all_at(octets, 0).unwrap();
+        file.write_all_at(bytes, 0).unwrap();
         file.set_len(*length).unwrap();
     }
 }
@@ -59,9 +59,9 @@ fn seeds() -> u64 {
     }
 }
 
-struct Chance(u64);
+struct TestRng(u64);
 
-impl Chance {
+impl TestRng {
     fn below(&mut self, n: u64) -> u64 {
         self.0 = self
             .0
@@ -74,13 +74,13 @@ impl Chance {
 /// nats#7564: a coordinated power cut; The state is the one before the flush or the one after it, whole, and
 /// goes on from there: Raft applies the rest again.
 #[test]
-fn trap_8_a_power_cut_in_a_flush_leaves_the_rows_before_it_or_after_it() {
+fn trap_8_flush_is_atomic_across_power_failure() {
     let (mut before, mut after) = (0, 0);
     for seed in 0..seeds() {
-        let mut chance = Chance(seed);
-        let mut bench = Bench::new(1);
+        let mut chance = TestRng(seed);
+        let mut bench = TestStore::new(1);
         let mut index = 0;
-        let mut more = |bench: &mut Bench, chance: &mut Chance| {
+        let mut more = |bench: &mut TestStore, chance: &mut TestRng| {
             for _ in 0..1 + chance.below(20) {
                 index += 1;
                 apply_to(&mut bench.groups[0], index, &append(index as u8));
@@ -102,7 +102,7 @@ fn trap_8_a_power_cut_in_a_flush_leaves_the_rows_before_it_or_after_it() {
         let (new_index, new_rows, new) = more(&mut bench, &mut chance);
         for _ in 0..6 {
             let mixed = mix(&old, &new, &mut chance);
-            let mut cut = Bench {
+            let mut cut = TestStore {
                 dir: tempfile::tempdir().unwrap(),
                 store: None,
                 groups: Vec::new(),
@@ -136,15 +136,15 @@ fn trap_8_a_power_cut_in_a_flush_leaves_the_rows_before_it_or_after_it() {
 }
 
 /// Of the pages in which the journals differ, each is the old one or the new one; now and then all are new.
-fn mix(old: &Image, new: &Image, chance: &mut Chance) -> Image {
+fn mix(old: &Image, new: &Image, chance: &mut TestRng) -> Image {
     let mut mixed = new.clone();
     let all = chance.below(4) == 0;
-    for (path, (_, octets)) in &mut mixed {
+    for (path, (_, bytes)) in &mut mixed {
         let journal = path.extension().is_some_and(|e| e == "jnl");
         let Some((_, before)) = old.get(path).filter(|_| journal && !all) else {
             continue;
         };
-        for (now, then) in octets.chunks_mut(PAGE).zip(before.chunks(PAGE)) {
+        for (now, then) in bytes.chunks_mut(PAGE).zip(before.chunks(PAGE)) {
             if now != then && chance.below(2) == 0 {
                 now.copy_from_slice(then);
             }
@@ -156,7 +156,7 @@ fn mix(old: &Image, new: &Image, chance: &mut Chance) -> Image {
 /// The store reads its files from the device after a failed sync, not from pages that count as clean.
 #[test]
 fn trap_10_a_store_opens_after_its_pages_were_dropped() {
-    let mut bench = Bench::new(1);
+    let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &append(1));
     bench.flush();
     let rows = contents(&mut bench.groups[0]);

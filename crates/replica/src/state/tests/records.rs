@@ -6,7 +6,7 @@ use bytes::Bytes;
 use queue::{Command, LogEntry, MemoryRows, RecordBatch, RecordWrite, Rows, ShardState, Timestamp};
 
 use super::life::apply_to;
-use super::{Bench, contents};
+use super::{TestStore, contents};
 use crate::state::{RecordScan, codec, digest};
 
 fn key(number: u32) -> Bytes {
@@ -33,7 +33,7 @@ fn batch(time: u64, numbers: Range<u32>, value: Option<&'static str>) -> LogEntr
     }
 }
 
-fn scan(bench: &Bench, prefix: &str, after: &[u8], limit: usize) -> RecordScan {
+fn scan(bench: &TestStore, prefix: &str, after: &[u8], limit: usize) -> RecordScan {
     bench
         .store()
         .scan_records(&bench.groups[0], prefix.as_bytes(), after, limit)
@@ -41,7 +41,7 @@ fn scan(bench: &Bench, prefix: &str, after: &[u8], limit: usize) -> RecordScan {
 
 #[test]
 fn records_and_their_expiry_survive_crashes_and_snapshots() {
-    let (mut bench, mut memory) = (Bench::new(1), MemoryRows::default());
+    let (mut bench, mut memory) = (TestStore::new(1), MemoryRows::default());
     let log = [
         batch(1, 0..30, Some("a")),
         batch(2, 5..10, None),
@@ -55,7 +55,7 @@ fn records_and_their_expiry_survive_crashes_and_snapshots() {
         assert_eq!(contents(&mut bench.groups[0]), contents(&mut memory));
     }
 
-    let receiver = Bench::new(1);
+    let receiver = TestStore::new(1);
     let export = bench.store().export(1).unwrap().expect("it has rows");
     let mut import = receiver.store().importer().begin(1).unwrap();
     export
@@ -63,7 +63,7 @@ fn records_and_their_expiry_survive_crashes_and_snapshots() {
         .unwrap();
     receiver
         .store()
-        .switched(import.switch(export.applied).unwrap());
+        .finish_import(import.switch(export.applied).unwrap());
     let mut copy = receiver.store().group(1).unwrap();
     assert_eq!(digest(&mut copy, &[], 100), digest(&mut memory, &[], 100));
     apply_to(&mut copy, 4, &batch(2_000, 0..0, None));
@@ -103,7 +103,7 @@ fn a_shard_without_records_has_the_row_of_version_4() {
 
 #[test]
 fn pages_merge_all_layers_and_do_not_see_later_entries() {
-    let mut bench = Bench::new(1);
+    let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &batch(1, 0..3_000, Some("stored")));
     bench.flush();
     apply_to(&mut bench.groups[0], 2, &batch(1, 200..1_700, None));

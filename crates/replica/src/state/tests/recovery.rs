@@ -8,7 +8,7 @@ use queue::*;
 use wal::Location;
 
 use super::life::{apply_to, facts};
-use super::{Bench, contents};
+use super::{TestStore, contents};
 use crate::state::{Store, StoreConfig, StoreError, journal};
 
 pub(super) fn append(m: u8) -> LogEntry {
@@ -44,7 +44,7 @@ pub(super) fn drop_item(m: u8) -> LogEntry {
 
 #[test]
 fn a_crash_returns_to_the_last_flush() {
-    let mut bench = Bench::new(1);
+    let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &append(1));
     bench.groups[0].set_conf_state(Bytes::from_static(b"voters"));
     bench.groups[0].set_blob(Bytes::from(vec![7; 9000]));
@@ -64,7 +64,7 @@ fn a_crash_returns_to_the_last_flush() {
 
 #[test]
 fn a_shorter_blob_replaces_a_longer_one() {
-    let mut bench = Bench::new(1);
+    let mut bench = TestStore::new(1);
     for blob in [vec![1; 9000], vec![2; 10], vec![]] {
         bench.groups[0].set_blob(blob.clone().into());
         bench.flush();
@@ -74,8 +74,8 @@ fn a_shorter_blob_replaces_a_longer_one() {
 }
 
 #[test]
-fn mail_that_is_gone_before_the_flush_leaves_only_its_memory() {
-    let mut bench = Bench::new(1);
+fn mail_settled_before_flush_writes_only_finished_rows() {
+    let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &append(0));
     // One message parks, so that the tables are not empty and a deletion could have to be written.
     bench.flush();
@@ -90,7 +90,7 @@ fn mail_that_is_gone_before_the_flush_leaves_only_its_memory() {
 
 #[test]
 fn segments_are_released_when_the_flush_is_durable_and_not_before() {
-    let mut bench = Bench::new(2);
+    let mut bench = TestStore::new(2);
     apply_to(&mut bench.groups[0], 1, &append(1));
     apply_to(&mut bench.groups[1], 1, &append(1));
     assert!(bench.store().segments_live().is_empty());
@@ -111,8 +111,8 @@ fn segments_are_released_when_the_flush_is_durable_and_not_before() {
 }
 
 #[test]
-fn a_body_moves_only_from_where_it_is() {
-    let mut bench = Bench::new(1);
+fn relocate_requires_current_location() {
+    let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &append(1));
     bench.flush();
     let from = bench.groups[0].locate(1).unwrap();
@@ -130,7 +130,7 @@ fn a_body_moves_only_from_where_it_is() {
 
 #[test]
 fn one_flush_at_a_time() {
-    let mut bench = Bench::new(1);
+    let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &append(1));
     let first = bench.freeze().unwrap();
     apply_to(&mut bench.groups[0], 2, &append(2));
@@ -144,14 +144,14 @@ fn one_flush_at_a_time() {
 
 #[test]
 fn a_second_process_is_refused() {
-    let bench = Bench::new(1);
+    let bench = TestStore::new(1);
     let second = Store::open(bench.dir.path(), StoreConfig::default());
     assert!(matches!(second, Err(StoreError::InUse(_))));
 }
 
 /// A store with two flushes, closed; and its active journal.
-fn two_flushes() -> (Bench, Vec<String>, PathBuf, Vec<u8>) {
-    let mut bench = Bench::new(1);
+fn two_flushes() -> (TestStore, Vec<String>, PathBuf, Vec<u8>) {
+    let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &append(1));
     bench.flush();
     let first = contents(&mut bench.groups[0]);
@@ -217,8 +217,8 @@ fn damage_before_the_last_batch_is_a_loss() {
 }
 
 /// A store with three flushes, closed; its active journal, and where each flush ends there.
-fn three_flushes() -> (Bench, PathBuf, Vec<u8>, [usize; 3]) {
-    let mut bench = Bench::new(1);
+fn three_flushes() -> (TestStore, PathBuf, Vec<u8>, [usize; 3]) {
+    let mut bench = TestStore::new(1);
     let journal = || {
         let entries = fs::read_dir(bench.dir.path().join("meta")).unwrap();
         let paths = entries.map(|entry| entry.unwrap().path());
@@ -243,10 +243,10 @@ const SEQUENCE: std::ops::Range<usize> = 5..13;
 const FIRST_ITEM: std::ops::Range<usize> = 13..13 + 21 + 5;
 
 #[test]
-fn trap_9_any_flipped_octet_of_a_flush_that_others_follow_is_named() {
+fn trap_9_flipped_byte_in_earlier_flush_is_detected() {
     let (_bench, _, bytes, [first, second, third]) = three_flushes();
     let written = &bytes[..third];
-    assert_eq!(journal::judge(written, true, &mut 0), Ok(()));
+    assert_eq!(journal::check_journal(written, true, &mut 0), Ok(()));
     let starts = journal::starts(written);
     assert!(starts.ends_with(&[first, second]), "{starts:?}");
     for at in 0..second {
@@ -254,8 +254,8 @@ fn trap_9_any_flipped_octet_of_a_flush_that_others_follow_is_named() {
         for bit in [0x01, 0x80] {
             let mut damaged = written.to_vec();
             damaged[at] ^= bit;
-            let found = journal::judge(&damaged, true, &mut 0);
-            let sealed = journal::judge(&damaged, false, &mut 0);
+            let found = journal::check_journal(&damaged, true, &mut 0);
+            let sealed = journal::check_journal(&damaged, false, &mut 0);
             // No checksum covers it; what is out of order is noticed.
             if SEQUENCE.contains(&own) {
                 continue;
@@ -271,25 +271,25 @@ fn trap_9_any_flipped_octet_of_a_flush_that_others_follow_is_named() {
         let mut damaged = written.to_vec();
         damaged[at] ^= 0x01;
         let whole = SEQUENCE.contains(&(at - second));
-        let sealed = journal::judge(&damaged, false, &mut 0);
+        let sealed = journal::check_journal(&damaged, false, &mut 0);
         assert!(
             sealed.is_err() || whole,
             "octet {at} of a journal that was sealed"
         );
-        let active = journal::judge(&damaged, true, &mut 0);
+        let active = journal::check_journal(&damaged, true, &mut 0);
         assert!(active.is_ok() || whole, "octet {at}: {active:?}");
     }
 }
 
 /// fjall would take it for one that is in the tables, if these end with the one before it, and leave it out.
 #[test]
-fn trap_9_a_flush_with_the_sequence_number_of_the_one_before_it_is_named() {
+fn trap_9_repeated_sequence_number_is_detected() {
     let (_bench, _, mut bytes, [first, second, third]) = three_flushes();
     bytes.truncate(third);
     let number = first + SEQUENCE.start..first + SEQUENCE.end;
     bytes.copy_within(number, second + SEQUENCE.start);
     for active in [true, false] {
-        let found = journal::judge(&bytes, active, &mut 0);
+        let found = journal::check_journal(&bytes, active, &mut 0);
         assert!(
             found
                 .as_ref()
@@ -300,7 +300,7 @@ fn trap_9_a_flush_with_the_sequence_number_of_the_one_before_it_is_named() {
 }
 
 #[test]
-fn trap_9_damage_that_fjall_would_cut_off_with_all_that_follows_stays_where_it_is() {
+fn trap_9_corrupt_journal_fails_open_and_is_not_modified() {
     let (bench, journal, bytes, [first, ..]) = three_flushes();
     // Tag, count, kind and compression of the first item, its lengths, the checksum, the end.
     for at in [0, 1, 14, 15, 24, 30, first - 10, first - 1] {
@@ -320,8 +320,8 @@ fn trap_9_damage_that_fjall_would_cut_off_with_all_that_follows_stays_where_it_i
 }
 
 #[test]
-fn an_empty_store_takes_hardly_any_room_although_its_journal_is_long() {
-    let bench = Bench::new(1);
+fn sparse_journal_does_not_inflate_disk_usage() {
+    let bench = TestStore::new(1);
     let took = bench.store().disk_bytes().unwrap();
     assert!(took < 4 << 20, "{took} octets");
 }

@@ -11,7 +11,7 @@ use wal::Location;
 
 use super::life::apply_to;
 use super::recovery::{append, drop_item};
-use super::{Bench, contents};
+use super::{TestStore, contents};
 use crate::collect::BodyIndex;
 use crate::state::{Cleaner, Import, Store, StoreConfig, StoreError};
 
@@ -25,8 +25,8 @@ fn location(segment: u64) -> Location {
 }
 
 /// Rows up to entry 40, one in two of the messages gone again, two bodies.
-fn sender() -> Bench {
-    let mut bench = Bench::new(2);
+fn sender() -> TestStore {
+    let mut bench = TestStore::new(2);
     let group = &mut bench.groups[1];
     for m in 0..20 {
         apply_to(group, u64::from(2 * m) + 1, &append(m));
@@ -78,7 +78,7 @@ fn import_as(
     })?;
     let switched = import.switch(export.applied)?;
     step("switched");
-    to.switched(switched);
+    to.finish_import(switched);
     let cleaner = Cleaner::new(to, Arc::new(AtomicBool::new(false)))?;
     cleaner.run()?;
     step("cleaned");
@@ -86,7 +86,7 @@ fn import_as(
 }
 
 /// What a start finds in a copy of the directory as it is now.
-fn look(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
+fn inspect_copy(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
     let copy = TempDir::new().unwrap();
     let done = std::process::Command::new("cp")
         .arg("-a")
@@ -100,15 +100,15 @@ fn look(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
         cleaner.run().unwrap();
     }
     let mut group = store.group(2).unwrap();
-    let (applied, bodies) = (group.applied().0, group.kept_from(0, 100).len());
+    let (applied, bodies) = (group.applied().0, group.live_bodies_from(0, 100).len());
     assert_eq!(store.durable_applied(2), applied);
     (applied, contents(&mut group), bodies)
 }
 
 #[test]
-fn the_rows_are_the_old_ones_or_the_new_ones_wherever_the_process_dies() {
+fn import_is_atomic_across_crashes() {
     let mut sender = sender();
-    let mut receiver = Bench::new(2);
+    let mut receiver = TestStore::new(2);
     for m in 50..55 {
         let group = &mut receiver.groups[1];
         apply_to(group, u64::from(m) - 49, &append(m));
@@ -127,7 +127,7 @@ fn the_rows_are_the_old_ones_or_the_new_ones_wherever_the_process_dies() {
         contents(&mut receiver.groups[1]),
         contents(&mut sender.groups[1]),
     );
-    let bodies_of = |bench: &Bench| bench.groups[1].kept_from(0, 100).len();
+    let bodies_of = |bench: &TestStore| bench.groups[1].live_bodies_from(0, 100).len();
     let (old_bodies, new_bodies) = (bodies_of(&receiver), bodies_of(&sender));
     assert!(old_bodies > 0 && new_bodies > old_bodies);
     let other = contents(&mut receiver.groups[0]);
@@ -139,7 +139,7 @@ fn the_rows_are_the_old_ones_or_the_new_ones_wherever_the_process_dies() {
             return;
         }
         for clean in [false, true] {
-            let (applied, rows, bodies) = look(&dir, clean);
+            let (applied, rows, bodies) = inspect_copy(&dir, clean);
             match step {
                 "switched" | "cleaned" => {
                     assert_eq!((applied, bodies), (40, new_bodies), "{step}");
@@ -180,9 +180,9 @@ fn the_rows_are_the_old_ones_or_the_new_ones_wherever_the_process_dies() {
 }
 
 #[test]
-fn a_snapshot_whose_rows_are_of_another_entry_changes_nothing() {
+fn import_with_wrong_applied_index_changes_nothing() {
     let sender = sender();
-    let mut receiver = Bench::new(2);
+    let mut receiver = TestStore::new(2);
     apply_to(&mut receiver.groups[1], 1, &append(1));
     receiver.flush();
     let old = contents(&mut receiver.groups[1]);
@@ -202,17 +202,17 @@ fn a_snapshot_whose_rows_are_of_another_entry_changes_nothing() {
 }
 
 #[test]
-fn a_replica_that_comes_back_and_the_rows_of_a_snapshot_never_share_keys() {
+fn recreated_replica_does_not_share_keys_with_old_one() {
     let mut sender = sender();
     let new = contents(&mut sender.groups[1]);
-    let receiver = Bench::new(2);
+    let receiver = TestStore::new(2);
     let store = receiver.store();
     let again = queue::control::log_group(2, queue::control::peer_id(9, 1));
     // The first replica is filled by a snapshot, and given up.
     store.create(2, b"first members", 0).unwrap();
     import(sender.store(), store, |_| {}).unwrap();
     assert_eq!(store.replicas().unwrap(), BTreeMap::from([(2, Some(0))]));
-    store.bury(2).unwrap();
+    store.mark_removed(2).unwrap();
     // The second one is made, and filled too, before what the first one left is removed.
     store.create(again, b"first members", 9).unwrap();
     let mut rows = store.group(again).unwrap();
@@ -284,7 +284,7 @@ fn an_export_does_not_see_what_comes_later() {
 #[test]
 fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
     let sender = sender();
-    let mut receiver = Bench::new(2);
+    let mut receiver = TestStore::new(2);
     let extent = |index| Extent {
         index,
         offset: 0,
@@ -317,7 +317,7 @@ fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
         "staged: {before:?}"
     );
     let switched = import.switch(export.applied).unwrap();
-    receiver.store().switched(switched);
+    receiver.store().finish_import(switched);
     assert_eq!(bodies.locate(1, 3).unwrap(), Some(location(77)));
     assert_eq!(bodies.locate(1, 50).unwrap(), None, "of the old rows");
     assert_eq!(bodies.locate(2, 60).unwrap(), Some(location(6)));
@@ -353,7 +353,7 @@ fn nothing_is_exported_while_a_flush_is_under_way() {
     let flushed = flush.run().unwrap();
     assert!(sender.store().export(2).unwrap().is_none(), "visible");
     let (store, groups) = (sender.store.as_ref().unwrap(), &mut sender.groups);
-    store.flushed(flushed, groups);
+    store.finish_flush(flushed, groups);
     let export = sender.store().export(2).unwrap().unwrap();
     assert!(export.segments.contains(&9), "{:?}", export.segments);
     // A group that had nothing to flush is not held up by the others.
@@ -371,14 +371,14 @@ fn nothing_is_exported_while_a_flush_is_under_way() {
 
 /// A node that closes while the rows of a replica are removed must let go of the store, and the rest goes the next time.
 #[test]
-fn a_sweep_ends_when_it_is_told_to_and_goes_on_the_next_time() {
-    let mut bench = Bench::new(1);
+fn cancelled_sweep_resumes() {
+    let mut bench = TestStore::new(1);
     for m in 0..200_u8 {
         apply_to(&mut bench.groups[0], u64::from(m) + 1, &append(m));
     }
     bench.flush();
     bench.store().create(1, b"members", 0).unwrap();
-    bench.store().bury(1).unwrap();
+    bench.store().mark_removed(1).unwrap();
     let looks = std::cell::Cell::new(0);
     let must_end = || {
         looks.set(looks.get() + 1);
@@ -396,7 +396,7 @@ fn a_sweep_ends_when_it_is_told_to_and_goes_on_the_next_time() {
 #[test]
 fn messages_are_found_by_the_entries_that_they_consist_of() {
     let sender = sender();
-    let receiver = Bench::new(2);
+    let receiver = TestStore::new(2);
     let all = |store: &Store, replica: u32, wanted: &[u64]| {
         let wanted = wanted.iter().map(|index| (replica, *index)).collect();
         let found = store.bodies().expected_digests(&wanted, || false).unwrap();

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use queue::Table;
 
-use super::Bench;
+use super::TestStore;
 use crate::state::key;
 use crate::state::table::{Frozen, Kinship, OverlayTable};
 
@@ -15,13 +15,13 @@ type Numbers = OverlayTable<u64, ()>;
 
 const GROUP: u32 = 1;
 
-fn open(bench: &Bench, group: u32) -> Numbers {
+fn open(bench: &TestStore, group: u32) -> Numbers {
     let keyspace = bench.store().keyspaces.held.clone();
     OverlayTable::new(group, keyspace, Kinship::None, 0, Arc::default())
 }
 
 /// The part of a flush that writes the frozen overlay.
-fn write(bench: &Bench, table: &Numbers) {
+fn write(bench: &TestStore, table: &Numbers) {
     let mut batch = bench.store().database.batch();
     if let Some(frozen) = &table.frozen {
         Frozen::encode(&**frozen, table.group, &table.keyspace, &mut batch);
@@ -29,14 +29,14 @@ fn write(bench: &Bench, table: &Numbers) {
     batch.commit().unwrap();
 }
 
-fn flush(bench: &Bench, table: &mut Numbers) {
+fn flush(bench: &TestStore, table: &mut Numbers) {
     table.freeze(0);
     write(bench, table);
     table.thaw();
 }
 
 /// The keys below 10 for which fjall would be asked, after a scan.
-fn asked(table: &Numbers) -> Vec<u64> {
+fn queried_keys(table: &Numbers) -> Vec<u64> {
     table.range(None, 1);
     let stored = table.stored.borrow();
     let asked = |n: &u64| stored.may_hold(&key::prefixed(GROUP, n));
@@ -44,20 +44,20 @@ fn asked(table: &Numbers) -> Vec<u64> {
 }
 
 #[test]
-fn fjall_is_asked_neither_for_new_keys_nor_for_the_deleted_ones_in_front() {
-    let bench = Bench::new(0);
+fn skips_fjall_for_new_and_leading_deleted_keys() {
+    let bench = TestStore::new(0);
     let mut table = open(&bench, GROUP);
-    assert!(asked(&table).is_empty());
+    assert!(queried_keys(&table).is_empty());
     (2..7).for_each(|n| table.put(n, ()));
     flush(&bench, &mut table);
-    assert_eq!(asked(&table), [2, 3, 4, 5, 6]);
+    assert_eq!(queried_keys(&table), [2, 3, 4, 5, 6]);
     (2..5).for_each(|n| table.delete(&n));
     flush(&bench, &mut table);
-    assert_eq!(asked(&table), [5, 6]);
-    assert_eq!(asked(&open(&bench, GROUP)), [5, 6]);
+    assert_eq!(queried_keys(&table), [5, 6]);
+    assert_eq!(queried_keys(&open(&bench, GROUP)), [5, 6]);
     (5..7).for_each(|n| table.delete(&n));
     flush(&bench, &mut table);
-    assert!(asked(&table).is_empty());
+    assert!(queried_keys(&table).is_empty());
 }
 
 proptest! {
@@ -66,7 +66,7 @@ proptest! {
     /// Also between freeze and write, and between write and thaw.
     #[test]
     fn reads_find_every_row_at_each_stage_of_a_flush(steps in vec((0..10_u8, 0..8_u64), 1..400)) {
-        let bench = Bench::new(0);
+        let bench = TestStore::new(0);
         for group in [GROUP - 1, GROUP + 1] {
             let mut neighbour = open(&bench, group);
             neighbour.put(4, ());

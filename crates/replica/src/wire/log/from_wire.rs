@@ -2,46 +2,46 @@
 
 use std::sync::Arc;
 
-use mail::{Digest, Head, Ulid};
+use mail::{Digest, HeadDigest, Ulid};
 use proto::v1::{self, log_entry::Command as Wire};
 use queue::{
     Admin, AdminAction, Append, Command, ExpressGrant, GrantBatch, ItemFacts, ItemId, ItemTimer,
-    LeaseSessionId, MessageFacts, MessageReport, OpenSession, Origin, Owner, RecipientResult,
-    Report, ReportedItem, SettleItem, Timestamp, Token, Verdict, Window,
+    LeaseBatch, LeaseSessionId, LeaseToken, MessageFacts, MessageReport, OpenSession, Origin,
+    Owner, RecipientResult, Report, ReportedItem, SettleItem, Timestamp, Verdict,
 };
 
 use super::{WireError, intern};
 
-fn broken(field: &'static str, problem: impl Into<String>) -> WireError {
+fn field_error(field: &'static str, problem: impl Into<String>) -> WireError {
     WireError::Field {
         field,
         problem: problem.into(),
     }
 }
 
-fn need<T>(value: Option<T>, field: &'static str) -> Result<T, WireError> {
-    value.ok_or_else(|| broken(field, "is missing"))
+fn required<T>(value: Option<T>, field: &'static str) -> Result<T, WireError> {
+    value.ok_or_else(|| field_error(field, "is missing"))
 }
 
-fn each<A, B>(
+fn try_map_all<A, B>(
     from: Vec<A>,
     convert: impl FnMut(A) -> Result<B, WireError>,
 ) -> Result<Vec<B>, WireError> {
     from.into_iter().map(convert).collect()
 }
 
-fn sixteen(bytes: &[u8], field: &'static str) -> Result<[u8; 16], WireError> {
+fn to_array_16(bytes: &[u8], field: &'static str) -> Result<[u8; 16], WireError> {
     bytes
         .try_into()
-        .map_err(|_| broken(field, format!("has {} octets instead of 16", bytes.len())))
+        .map_err(|_| field_error(field, format!("has {} octets instead of 16", bytes.len())))
 }
 
 pub(super) fn ulid(bytes: &[u8]) -> Result<Ulid, WireError> {
-    sixteen(bytes, "message").map(Ulid::from_bytes)
+    to_array_16(bytes, "message").map(Ulid::from_bytes)
 }
 
 pub(super) fn item(it: Option<v1::ItemRef>) -> Result<ItemId, WireError> {
-    let it = need(it, "item")?;
+    let it = required(it, "item")?;
     Ok(ItemId {
         message: ulid(&it.message)?,
         number: it.number,
@@ -62,33 +62,33 @@ pub(super) fn command(wire: Wire) -> Result<Command, WireError> {
             size: it.size,
         },
         Wire::ExpireUpload(it) => Command::ExpireUpload {
-            messages: each(it.messages, |id| ulid(&id))?,
+            messages: try_map_all(it.messages, |id| ulid(&id))?,
         },
         Wire::OpenSession(it) => Command::OpenSession(open_session(it)?),
-        Wire::Window(it) => Command::Window(Window {
+        Wire::Window(it) => Command::LeaseBatch(LeaseBatch {
             keepalives: it.keepalives.into_iter().map(LeaseSessionId).collect(),
-            grants: each(it.grants, batch)?,
-            extends: each(it.extends, batch)?,
+            grants: try_map_all(it.grants, batch)?,
+            extends: try_map_all(it.extends, batch)?,
         }),
         Wire::ExpireSession(it) => Command::ExpireSession {
             session: LeaseSessionId(it.session),
             retry: Timestamp(it.retry_ms),
         },
-        Wire::Settle(it) => Command::Settle(each(it.items, settle_item)?),
+        Wire::Settle(it) => Command::Settle(try_map_all(it.items, settle_item)?),
         Wire::ItemTimer(it) => Command::ItemTimer(ItemTimer {
             item: item(it.item)?,
             expire: it.expire,
-            reports: each(it.reports, report)?,
+            reports: try_map_all(it.reports, report)?,
         }),
         Wire::Report(it) => Command::Report(MessageReport {
             message: ulid(&it.message)?,
             delayed: it.delayed,
             items: it.items.into_iter().map(reported_item).collect(),
-            reports: each(it.reports, report)?,
+            reports: try_map_all(it.reports, report)?,
         }),
         Wire::Admin(it) => Command::Admin(Admin {
             action: admin_action(it.action)?,
-            items: each(it.items, |id| item(Some(id)))?,
+            items: try_map_all(it.items, |id| item(Some(id)))?,
             actor: it.actor.into(),
             reason: it.reason.into(),
         }),
@@ -126,7 +126,7 @@ fn append(it: v1::AppendCommand) -> Result<Append, WireError> {
         deadline: Timestamp(g.deadline_ms),
     };
     Ok(Append {
-        facts: message(need(it.facts, "append.facts")?)?,
+        facts: message(required(it.facts, "append.facts")?)?,
         expires: Timestamp(it.expires_ms),
         notice: optional(it.notice_ms),
         grant_to: it.grant_to.into_iter().map(grant).collect(),
@@ -135,16 +135,16 @@ fn append(it: v1::AppendCommand) -> Result<Append, WireError> {
 
 /// What can be represented is taken: sizes are the business of the door, not of the log.
 pub(super) fn message(it: v1::MessageFacts) -> Result<MessageFacts, WireError> {
-    let priority =
-        i8::try_from(it.priority).map_err(|_| broken("priority", "is not between -9 and 9"))?;
-    let digest = Digest(sixteen(&it.digest, "digest")?);
+    let priority = i8::try_from(it.priority)
+        .map_err(|_| field_error("priority", "is not between -9 and 9"))?;
+    let digest = Digest(to_array_16(&it.digest, "digest")?);
     Ok(MessageFacts {
         message: ulid(&it.message)?,
         tenant: intern::text(&it.tenant),
         class: intern::text(&it.class),
         priority,
         return_path: it.return_path.into(),
-        items: each(it.items, item_facts)?,
+        items: try_map_all(it.items, item_facts)?,
         size: it.size,
         digest,
         head: it.head.map(head).transpose()?,
@@ -159,9 +159,9 @@ pub(super) fn message(it: v1::MessageFacts) -> Result<MessageFacts, WireError> {
     })
 }
 
-fn head(it: v1::HeadDigest) -> Result<Head, WireError> {
-    let digest = Digest(sixteen(&it.digest, "head.digest")?);
-    Ok(Head {
+fn head(it: v1::HeadDigest) -> Result<HeadDigest, WireError> {
+    let digest = Digest(to_array_16(&it.digest, "head.digest")?);
+    Ok(HeadDigest {
         size: it.size,
         digest,
     })
@@ -216,17 +216,17 @@ fn origin(it: v1::Origin) -> Origin {
 fn open_session(it: v1::OpenSessionCommand) -> Result<OpenSession, WireError> {
     Ok(OpenSession {
         node: it.node.into(),
-        incarnation: sixteen(&it.incarnation, "incarnation")?,
+        incarnation: to_array_16(&it.incarnation, "incarnation")?,
         boot_id: it.boot_id.into(),
-        past_dot: each(it.past_dot, |id| item(Some(id)))?,
-        handed_back: each(it.handed_back, |id| item(Some(id)))?,
+        past_dot: try_map_all(it.past_dot, |id| item(Some(id)))?,
+        handed_back: try_map_all(it.handed_back, |id| item(Some(id)))?,
         retry: Timestamp(it.retry_ms),
         sequence: it.sequence,
     })
 }
 
 fn batch(it: v1::GrantBatch) -> Result<GrantBatch, WireError> {
-    let items = each(it.items, |grant| {
+    let items = try_map_all(it.items, |grant| {
         Ok((item(grant.item)?, Timestamp(grant.deadline_ms)))
     })?;
     Ok(GrantBatch {
@@ -238,13 +238,13 @@ fn batch(it: v1::GrantBatch) -> Result<GrantBatch, WireError> {
 fn settle_item(it: v1::SettleItem) -> Result<SettleItem, WireError> {
     Ok(SettleItem {
         item: item(it.item)?,
-        token: Token(it.token),
+        token: LeaseToken(it.token),
         session: LeaseSessionId(it.session),
         release: it.release,
-        results: each(it.results, result)?,
+        results: try_map_all(it.results, result)?,
         retry: optional(it.retry_ms),
         give_up: it.give_up,
-        reports: each(it.reports, report)?,
+        reports: try_map_all(it.reports, report)?,
     })
 }
 
@@ -254,14 +254,17 @@ pub(super) fn result(it: v1::RecipientResult) -> Result<RecipientResult, WireErr
         Ok(v1::Verdict::Deferred) => Verdict::Deferred,
         Ok(v1::Verdict::Failed) => Verdict::Failed,
         Ok(v1::Verdict::Unspecified) | Err(_) => {
-            return Err(broken("verdict", format!("{} is not known", it.verdict)));
+            return Err(field_error(
+                "verdict",
+                format!("{} is not known", it.verdict),
+            ));
         }
     };
     let code = u16::try_from(it.code).ok().filter(|code| *code < 1000);
     Ok(RecipientResult {
         recipient: it.recipient,
         verdict,
-        code: code.ok_or_else(|| broken("code", format!("{} is no reply code", it.code)))?,
+        code: code.ok_or_else(|| field_error("code", format!("{} is no reply code", it.code)))?,
         enhanced: intern::text(&it.enhanced),
         text: it.text.into(),
         remote_host: intern::text(&it.remote_host),
@@ -285,7 +288,7 @@ pub(super) fn result(it: v1::RecipientResult) -> Result<RecipientResult, WireErr
 
 fn report(it: v1::ReportFacts) -> Result<Report, WireError> {
     Ok(Report {
-        facts: message(need(it.facts, "report.facts")?)?,
+        facts: message(required(it.facts, "report.facts")?)?,
         offset: it.offset,
         expires: Timestamp(it.expires_ms),
     })
@@ -298,7 +301,7 @@ fn admin_action(action: i32) -> Result<AdminAction, WireError> {
         Ok(v1::AdminAction::Retry) => Ok(AdminAction::Retry),
         Ok(v1::AdminAction::Drop) => Ok(AdminAction::Drop),
         Ok(v1::AdminAction::Unspecified) | Err(_) => {
-            Err(broken("action", format!("{action} is not known")))
+            Err(field_error("action", format!("{action} is not known")))
         }
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use events::{Event, Kind};
 use prost::Message as _;
 use proto::client::{
-    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_OCTETS_MAX, RECORD_WRITES_MAX, RECORDS_SINCE,
+    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE,
 };
 use proto::v1;
 use queue::{Record, RecordBatch, RecordWrite, Timestamp};
@@ -17,7 +17,7 @@ const COMMAND_MAX: usize = CONTEXT_MAX - 64;
 /// Octets of tags, lengths and numbers around one write's key and value, at most.
 const WRITE_FRAMING: usize = 32;
 
-const _: () = assert!(RECORD_WRITE_OCTETS_MAX + RECORD_WRITES_MAX * WRITE_FRAMING < COMMAND_MAX);
+const _: () = assert!(RECORD_WRITE_BYTES_MAX + RECORD_WRITES_MAX * WRITE_FRAMING < COMMAND_MAX);
 const _: () = assert!(RECORDS_SINCE == queue::version::RECORDS);
 
 pub(super) fn to_wire(batch: &RecordBatch) -> v1::RecordsCommand {
@@ -80,7 +80,7 @@ pub fn batch_from_request(request: v1::WriteRecordsRequest) -> Result<RecordBatc
         at_most("value", value, "octets", RECORD_VALUE_MAX)?;
         octets += write.key.len() + value;
     }
-    at_most("writes", octets, "octets", RECORD_WRITE_OCTETS_MAX)?;
+    at_most("writes", octets, "octets", RECORD_WRITE_BYTES_MAX)?;
     let batch = from_wire(v1::RecordsCommand { writes, events })?;
     let is_feedback = |event: &Event| matches!(event.kind, Kind::LateBounce | Kind::Complained);
     if !batch.events.iter().all(is_feedback) {
@@ -113,7 +113,7 @@ mod tests {
     use queue::{Command, LogEntry};
 
     use super::*;
-    use crate::wire::log::{brings_mail, decode, encode};
+    use crate::wire::log::{carries_mail, decode, encode};
 
     fn request(count: usize, key: usize, value: usize, kind: Kind) -> v1::WriteRecordsRequest {
         let write = v1::RecordWrite {
@@ -143,7 +143,7 @@ mod tests {
                 command: Command::Records(batch),
             };
             let context = encode(&facts);
-            assert!(context.len() <= CONTEXT_MAX && !brings_mail(&context));
+            assert!(context.len() <= CONTEXT_MAX && !carries_mail(&context));
             assert_eq!(decode(&context, 5).unwrap(), facts);
             assert!(matches!(
                 decode(&context, 4),

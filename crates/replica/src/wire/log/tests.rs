@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use mail::{Destination, Digest, Head, MessageDsn, Notify, RecipientDsn, Returned, Ulid};
+use mail::{
+    Destination, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid,
+};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -100,14 +102,17 @@ fn message() -> impl Strategy<Value = MessageFacts> {
                     origin: Arc::new(origin),
                     trace_context,
                     arrived,
-                    head: flags[0].then_some(Head {
+                    head: flags[0].then_some(HeadDigest {
                         size: numbers.1,
                         digest: Digest(digest),
                     }),
                     dsn: flags[1].then(|| {
                         Arc::new(MessageDsn {
-                            returned: [None, Some(Returned::Whole), Some(Returned::Header)]
-                                [usize::from(digest[1] % 3)],
+                            returned: [
+                                None,
+                                Some(ReturnContent::Whole),
+                                Some(ReturnContent::Header),
+                            ][usize::from(digest[1] % 3)],
                             envid: "id".into(),
                         })
                     }),
@@ -198,7 +203,7 @@ fn settle_item() -> impl Strategy<Value = SettleItem> {
         .prop_map(
             |(item, [token, session], [release, give_up], results, retry, reports)| SettleItem {
                 item,
-                token: Token(token),
+                token: LeaseToken(token),
                 session: LeaseSessionId(session),
                 release,
                 results,
@@ -247,7 +252,7 @@ fn command() -> impl Strategy<Value = Command> {
             },
         );
     let window = (vec(any::<u64>(), 0..3), batches(), batches()).prop_map(
-        |(keepalives, grants, extends)| Window {
+        |(keepalives, grants, extends)| LeaseBatch {
             keepalives: keepalives.into_iter().map(LeaseSessionId).collect(),
             grants,
             extends,
@@ -262,7 +267,7 @@ fn command() -> impl Strategy<Value = Command> {
         }),
         vec(ulid(), 0..3).prop_map(|messages| Command::ExpireUpload { messages }),
         open.prop_map(Command::OpenSession),
-        window.prop_map(Command::Window),
+        window.prop_map(Command::LeaseBatch),
         (any::<u64>(), time()).prop_map(|(session, retry)| Command::ExpireSession {
             session: LeaseSessionId(session),
             retry
@@ -310,23 +315,23 @@ fn command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn what_is_encoded_comes_back(time in any::<u64>(), command in command()) {
+    fn entries_round_trip(time in any::<u64>(), command in command()) {
         let facts = LogEntry { time: Timestamp(time), command };
         prop_assert_eq!(decode(&encode(&facts), STATE_MACHINE_VERSION).unwrap(), facts);
     }
 
     #[test]
-    fn mail_is_told_by_its_tag(time in any::<u64>(), command in command()) {
+    fn mail_entries_are_recognized_by_tag(time in any::<u64>(), command in command()) {
         let mail = matches!(command, Command::Append(_) | Command::BodyChunk { .. });
         let context = encode(&LogEntry { time: Timestamp(time), command });
-        prop_assert_eq!(brings_mail(&context), mail);
+        prop_assert_eq!(carries_mail(&context), mail);
     }
 
     #[test]
     fn the_clock_offset_changes_no_fact(offset in any::<i64>(), command in command()) {
         let facts = LogEntry { time: Timestamp(1), command };
         let context = encode_with_offset(&facts, offset);
-        prop_assert_eq!(brings_mail(&context), brings_mail(&encode(&facts)));
+        prop_assert_eq!(carries_mail(&context), carries_mail(&encode(&facts)));
         let decoded = decode_with_offset(&context, STATE_MACHINE_VERSION).unwrap();
         prop_assert_eq!(decoded, (facts, offset));
     }
@@ -334,7 +339,7 @@ proptest! {
     #[test]
     fn damage_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let _ = decode(&bytes, STATE_MACHINE_VERSION);
-        let _ = brings_mail(&bytes);
+        let _ = carries_mail(&bytes);
     }
 }
 
@@ -353,7 +358,7 @@ fn wire_append(body: &'static [u8]) -> v1::AppendMessage {
             ..Default::default()
         }],
         size: body.len() as u64,
-        digest: Bytes::copy_from_slice(&Digest::of(body).0),
+        digest: Bytes::copy_from_slice(&Digest::compute(body).0),
         header_size: 2,
         origin: Some(v1::Origin::default()),
         ..Default::default()
@@ -371,7 +376,7 @@ fn refused(change: impl FnOnce(&mut v1::MessageFacts)) -> String {
 }
 
 #[test]
-fn the_door_takes_a_good_message_and_names_what_is_wrong_with_a_bad_one() {
+fn validation_accepts_valid_and_names_invalid_field() {
     let (facts, body) = facts_from_append(wire_append(b"\r\nhello\r\n")).unwrap();
     assert_eq!(facts.items[0].destination.as_str(), "example.net");
     assert_eq!(&body[..], b"\r\nhello\r\n");
@@ -405,13 +410,13 @@ fn the_door_takes_a_good_message_and_names_what_is_wrong_with_a_bad_one() {
 }
 
 #[test]
-fn the_door_refuses_a_context_that_would_not_fit() {
+fn validation_rejects_oversized_context() {
     let many = |f: &mut v1::MessageFacts| f.items = vec![f.items[0].clone(); 8000];
     assert!(refused(many).contains("too many recipients"));
 }
 
 #[test]
-fn an_entry_of_another_version_or_command_says_what_to_do() {
+fn unknown_version_or_command_is_an_error() {
     let newer = v1::LogEntry {
         version: STATE_MACHINE_VERSION + 1,
         ..Default::default()

@@ -4,13 +4,13 @@ use bytes::Bytes;
 use mail::Ulid;
 use proto::v1::{self, log_entry::Command as Wire};
 use queue::{
-    Admin, AdminAction, Append, Command, GrantBatch, ItemId, ItemTimer, LogEntry, MessageFacts,
-    OpenSession, Origin, RecipientResult, Report, SettleItem, Timestamp, Verdict, Window,
+    Admin, AdminAction, Append, Command, GrantBatch, ItemId, ItemTimer, LeaseBatch, LogEntry,
+    MessageFacts, OpenSession, Origin, RecipientResult, Report, SettleItem, Timestamp, Verdict,
 };
 
 pub(super) fn entry(facts: &LogEntry) -> v1::LogEntry {
     v1::LogEntry {
-        version: facts.command.since(),
+        version: facts.command.min_version(),
         cluster_time_ms: facts.time.0,
         clock_offset_ms: 0,
         command: Some(command(&facts.command)),
@@ -29,7 +29,7 @@ fn command(command: &Command) -> Wire {
             messages: messages.iter().map(|id| ulid(*id)).collect(),
         }),
         Command::OpenSession(it) => Wire::OpenSession(open_session(it)),
-        Command::Window(it) => Wire::Window(window(it)),
+        Command::LeaseBatch(it) => Wire::Window(window(it)),
         Command::ExpireSession { session, retry } => {
             Wire::ExpireSession(v1::ExpireSessionCommand {
                 session: session.0,
@@ -171,7 +171,7 @@ fn open_session(it: &OpenSession) -> v1::OpenSessionCommand {
     }
 }
 
-fn window(it: &Window) -> v1::WindowCommand {
+fn window(it: &LeaseBatch) -> v1::WindowCommand {
     v1::WindowCommand {
         keepalives: it.keepalives.iter().map(|session| session.0).collect(),
         grants: it.grants.iter().map(batch).collect(),

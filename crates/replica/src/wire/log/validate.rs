@@ -51,7 +51,7 @@ pub const CHUNKS_MAX: u32 = 256;
 /// Extreme of a priority, either way (RFC 6710).
 pub const PRIORITY_MAX: i32 = 9;
 
-fn broken(field: &'static str, problem: impl Into<String>) -> WireError {
+fn field_error(field: &'static str, problem: impl Into<String>) -> WireError {
     WireError::Field {
         field,
         problem: problem.into(),
@@ -59,24 +59,24 @@ fn broken(field: &'static str, problem: impl Into<String>) -> WireError {
 }
 
 /// NUL and line ends have no place in any of these, and a key in the metadata store ends its texts with NUL.
-fn text(field: &'static str, value: &str, max: usize) -> Result<(), WireError> {
+fn check_text(field: &'static str, value: &str, max: usize) -> Result<(), WireError> {
     if value.len() > max {
-        return Err(broken(
+        return Err(field_error(
             field,
             format!("has {} octets, at most {max} are allowed", value.len()),
         ));
     }
     if value.bytes().any(|b| matches!(b, 0 | b'\r' | b'\n')) {
-        return Err(broken(field, "holds NUL or a line end"));
+        return Err(field_error(field, "holds NUL or a line end"));
     }
     Ok(())
 }
 
-fn filled(field: &'static str, value: &str, max: usize) -> Result<(), WireError> {
+fn check_required_text(field: &'static str, value: &str, max: usize) -> Result<(), WireError> {
     if value.is_empty() {
-        return Err(broken(field, "is empty"));
+        return Err(field_error(field, "is empty"));
     }
-    text(field, value, max)
+    check_text(field, value, max)
 }
 
 /// Checks an append, and takes it apart into facts and body. The body is checked against its digest, so damage
@@ -85,17 +85,19 @@ fn filled(field: &'static str, value: &str, max: usize) -> Result<(), WireError>
 /// # Errors
 /// [`WireError::Field`] names the field and the limit: answer `APPEND_OUTCOME_INVALID` with its text.
 pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageFacts, Bytes), WireError> {
-    let facts = append.facts.ok_or_else(|| broken("facts", "are missing"))?;
+    let facts = append
+        .facts
+        .ok_or_else(|| field_error("facts", "are missing"))?;
     check_message(&facts)?;
     let origin = facts
         .origin
         .as_ref()
-        .ok_or_else(|| broken("origin", "is missing"))?;
+        .ok_or_else(|| field_error("origin", "is missing"))?;
     check_origin(origin)?;
     let length = facts.encoded_len();
     if length > CONTEXT_MAX - CONTEXT_RESERVE {
         let max = CONTEXT_MAX - CONTEXT_RESERVE;
-        return Err(broken(
+        return Err(field_error(
             "facts",
             format!("have {length} octets, at most {max} are allowed: too many recipients"),
         ));
@@ -111,7 +113,7 @@ pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageFacts, Byt
 /// [`WireError::Field`], as in [`facts_from_append`].
 pub fn chunk_from_append(chunk: &v1::AppendChunk) -> Result<mail::Ulid, WireError> {
     if chunk.data.is_empty() || chunk.data.len() as u64 > BODY_PART_MAX {
-        return Err(broken(
+        return Err(field_error(
             "data",
             format!(
                 "has {} octets, 1 to {BODY_PART_MAX} are allowed",
@@ -120,7 +122,7 @@ pub fn chunk_from_append(chunk: &v1::AppendChunk) -> Result<mail::Ulid, WireErro
         ));
     }
     if chunk.seq >= CHUNKS_MAX {
-        return Err(broken(
+        return Err(field_error(
             "seq",
             format!(
                 "{} is too high, a body has at most {CHUNKS_MAX} chunks",
@@ -132,12 +134,12 @@ pub fn chunk_from_append(chunk: &v1::AppendChunk) -> Result<mail::Ulid, WireErro
 }
 
 fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
-    filled("tenant", &facts.tenant, LABEL_MAX)?;
-    filled("class", &facts.class, LABEL_MAX)?;
-    text("return_path", &facts.return_path, ADDRESS_MAX)?;
-    text("trace_context", &facts.trace_context, WORD_MAX)?;
+    check_required_text("tenant", &facts.tenant, LABEL_MAX)?;
+    check_required_text("class", &facts.class, LABEL_MAX)?;
+    check_text("return_path", &facts.return_path, ADDRESS_MAX)?;
+    check_text("trace_context", &facts.trace_context, WORD_MAX)?;
     if facts.priority.abs() > PRIORITY_MAX {
-        return Err(broken(
+        return Err(field_error(
             "priority",
             format!(
                 "{} is not between -{PRIORITY_MAX} and {PRIORITY_MAX}",
@@ -146,62 +148,62 @@ fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
         ));
     }
     if facts.items.is_empty() {
-        return Err(broken("items", "are missing"));
+        return Err(field_error("items", "are missing"));
     }
     if u64::from(facts.header_size) > facts.size {
-        return Err(broken("header_size", "is more than the body's size"));
+        return Err(field_error("header_size", "is more than the body's size"));
     }
     if let Some(head) = &facts.head
         && head.size > facts.header_size
     {
-        return Err(broken("head.size", "is more than the header block's"));
+        return Err(field_error("head.size", "is more than the header block's"));
     }
     if let Some(dsn) = &facts.dsn
-        && !(dsn.envid.is_empty() || MessageDsn::is_envid(&dsn.envid))
+        && !(dsn.envid.is_empty() || MessageDsn::is_valid_envid(&dsn.envid))
     {
         let problem = format!("is no xtext of at most {ENVID_BYTES_MAX} octets");
-        return Err(broken("dsn.envid", problem));
+        return Err(field_error("dsn.envid", problem));
     }
     facts.items.iter().try_for_each(check_item)
 }
 
 fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
-    filled("destination", &item.destination, DESTINATION_MAX)?;
+    check_required_text("destination", &item.destination, DESTINATION_MAX)?;
     let count = item.recipients.len();
     if count == 0 || count > RECIPIENTS_PER_ITEM_MAX {
         let problem =
             format!("are {count} in one item, 1 to {RECIPIENTS_PER_ITEM_MAX} are allowed");
-        return Err(broken("recipients", problem));
+        return Err(field_error("recipients", problem));
     }
     if let Some(owner) = &item.owner {
-        filled("owner.tenant", &owner.tenant, LABEL_MAX)?;
-        filled("owner.class", &owner.class, LABEL_MAX)?;
-        text("owner.principal", &owner.principal, NAME_MAX)?;
+        check_required_text("owner.tenant", &owner.tenant, LABEL_MAX)?;
+        check_required_text("owner.class", &owner.class, LABEL_MAX)?;
+        check_text("owner.principal", &owner.principal, NAME_MAX)?;
     }
-    text("hold", &item.hold, HOLD_MAX)?;
+    check_text("hold", &item.hold, HOLD_MAX)?;
     item.recipients.iter().try_for_each(check_recipient)
 }
 
 fn check_recipient(to: &v1::RecipientFacts) -> Result<(), WireError> {
     let original = to.dsn.as_ref().map_or("", |dsn| &dsn.original);
-    if !original.is_empty() && !RecipientDsn::is_original(original) {
+    if !original.is_empty() && !RecipientDsn::is_valid_orcpt(original) {
         let problem = format!("is no type and address of at most {ORCPT_BYTES_MAX} octets");
-        return Err(broken("dsn.original", problem));
+        return Err(field_error("dsn.original", problem));
     }
-    filled("address", &to.address, ADDRESS_MAX)
+    check_required_text("address", &to.address, ADDRESS_MAX)
 }
 
 fn check_origin(origin: &v1::Origin) -> Result<(), WireError> {
-    text("message_id", &origin.message_id, MESSAGE_ID_MAX)?;
-    text("tag", &origin.tag, TAG_MAX)?;
-    text("meta", &origin.meta, META_MAX)?;
-    text("client_address", &origin.client_address, WORD_MAX)?;
-    text("helo", &origin.helo, NAME_MAX)?;
-    text("principal", &origin.principal, NAME_MAX)?;
-    text("listener", &origin.listener, WORD_MAX)?;
-    text("tls_version", &origin.tls_version, WORD_MAX)?;
-    text("tls_cipher", &origin.tls_cipher, WORD_MAX)?;
-    text("edge", &origin.edge, NAME_MAX)
+    check_text("message_id", &origin.message_id, MESSAGE_ID_MAX)?;
+    check_text("tag", &origin.tag, TAG_MAX)?;
+    check_text("meta", &origin.meta, META_MAX)?;
+    check_text("client_address", &origin.client_address, WORD_MAX)?;
+    check_text("helo", &origin.helo, NAME_MAX)?;
+    check_text("principal", &origin.principal, NAME_MAX)?;
+    check_text("listener", &origin.listener, WORD_MAX)?;
+    check_text("tls_version", &origin.tls_version, WORD_MAX)?;
+    check_text("tls_cipher", &origin.tls_cipher, WORD_MAX)?;
+    check_text("edge", &origin.edge, NAME_MAX)
 }
 
 fn check_body(facts: &MessageFacts, body: &[u8]) -> Result<(), WireError> {
@@ -210,28 +212,31 @@ fn check_body(facts: &MessageFacts, body: &[u8]) -> Result<(), WireError> {
         if facts.head.is_none() {
             return match length {
                 0 => check_chunks(facts),
-                _ => Err(broken("body", "is present though the body came in chunks")),
+                _ => Err(field_error(
+                    "body",
+                    "is present though the body came in chunks",
+                )),
             };
         }
         if !facts.matches_data(body) {
-            return Err(broken("body", "is not the head that it should be"));
+            return Err(field_error("body", "is not the head that it should be"));
         }
         return check_chunks(facts);
     }
     if length != facts.size {
-        return Err(broken(
+        return Err(field_error(
             "size",
             format!("says {} octets, the body has {length}", facts.size),
         ));
     }
     if length > BODY_PART_MAX {
-        return Err(broken(
+        return Err(field_error(
             "body",
             format!("has {length} octets; above {BODY_PART_MAX} it comes in chunks"),
         ));
     }
     if !facts.matches_data(body) {
-        return Err(broken(
+        return Err(field_error(
             "digest",
             "is not the body's: it was damaged on the way",
         ));
@@ -248,7 +253,7 @@ fn check_chunks(facts: &MessageFacts) -> Result<(), WireError> {
             "{} for {content} octets: at most {CHUNKS_MAX}, of 1 MiB each",
             facts.chunks
         );
-        return Err(broken("chunks", problem));
+        return Err(field_error("chunks", problem));
     }
     Ok(())
 }

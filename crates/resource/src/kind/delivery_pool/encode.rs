@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::delivery_settings::DeliverySettings;
-use crate::encode::{Check, Fault};
+use crate::encode::{FieldError, Validator};
 use crate::hostname::parse_hostname;
 use crate::kind::DeliveryPoolSpec;
 use crate::route::SmartHost;
@@ -22,8 +22,8 @@ const MTA_STS_EXCEPTIONS_MAX: usize = 100;
 pub fn delivery_pool(
     namespace: &str,
     spec: &DeliveryPoolSpec,
-) -> Result<(DeliverySettings, Vec<SmartHost>), Vec<Fault>> {
-    let mut check = Check::default();
+) -> Result<(DeliverySettings, Vec<SmartHost>), Vec<FieldError>> {
+    let mut check = Validator::default();
     let egress = &spec.egress;
     let several = &egress.smart_hosts;
     let mut smart_hosts =
@@ -80,7 +80,7 @@ pub fn delivery_pool(
     ] {
         check.value(field, bounded(value, min, max));
     }
-    shared_limits::checked(&mut check, "spec.poolLimits", &spec.pool_limits);
+    shared_limits::validate(&mut check, "spec.poolLimits", &spec.pool_limits);
     let ca = egress.ca_secret_name.as_deref();
     let ca = ca.and_then(|name| check.value("spec.egress.caSecretName", parse_secret_name(name)));
     let exceptions = check.each(
@@ -94,5 +94,5 @@ pub fn delivery_pool(
         mta_sts_exceptions: exceptions.into(),
         ..DeliverySettings::new(spec)
     };
-    check.done(Some((settings, smart_hosts)))
+    check.finish(Some((settings, smart_hosts)))
 }

@@ -1,13 +1,13 @@
 //! A DKIM key on its way to the delivery nodes.
 
 use crate::document::{Audience, Document, DocumentKey, DocumentKind, KeyBody};
-use crate::encode::Named;
+use crate::encode::ResourceId;
 use crate::kind::DkimAlgorithm;
 use crate::seal::Sealed;
 
 /// A DKIM key that nodes get.
 #[derive(Clone, Debug)]
-pub struct KeyUse<'a> {
+pub struct DkimKeyInfo<'a> {
     /// Lower-case A-label.
     pub domain: &'a str,
     /// The record is at `<selector>._domainkey.<domain>`.
@@ -21,12 +21,12 @@ pub struct KeyUse<'a> {
 }
 
 /// Stands in the place of a domain whose mail older programs must not send. The name `invalid` is reserved, and no domain can be there.
-const NOBODY: &str = "smart-hosts.invalid";
+const PLACEHOLDER_DOMAIN: &str = "smart-hosts.invalid";
 
 /// A DKIM key's document: only delivery nodes get it, and only they can open it.
-pub fn dkim_key(of: Named<'_>, key: &KeyUse<'_>, sealed: Sealed) -> Document {
+pub fn dkim_key(of: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Sealed) -> Document {
     let (domain, domain_with_smart_hosts) = match key.has_smart_hosts {
-        true => (NOBODY, key.domain),
+        true => (PLACEHOLDER_DOMAIN, key.domain),
         false => (key.domain, ""),
     };
     let body = KeyBody {
@@ -43,5 +43,5 @@ pub fn dkim_key(of: Named<'_>, key: &KeyUse<'_>, sealed: Sealed) -> Document {
         sealed: sealed.sealed,
     };
     let name = DocumentKey::new(DocumentKind::DkimKey, of.namespace, of.name);
-    Document::of(name, of.generation, Audience::Delivery, &body)
+    Document::encode(name, of.generation, Audience::Delivery, &body)
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::drain::ACCEPT_SECONDS_MAX;
 use crate::edge_settings::{EdgeSettings, ListenerSettings};
-use crate::encode::{Check, Fault};
+use crate::encode::{FieldError, Validator};
 use crate::filters;
 use crate::hostname::parse_hostname;
 use crate::kind::{AuthUse, ClientAddress, EdgePoolSpec, Listener, ListenerProtocol};
@@ -30,8 +30,8 @@ const CLEAR_NETWORKS_MAX: usize = 16;
 ///
 /// # Errors
 /// Everything that is wrong with it.
-pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<Fault>> {
-    let mut check = Check::default();
+pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
+    let mut check = Validator::default();
     let limits = &spec.limits;
     check.value(
         "spec.limits.connections",
@@ -94,10 +94,10 @@ pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<Fault>> {
             ..EdgeSettings::new(limits, size?, spec.drain_seconds)
         })
     })();
-    check.done(settings)
+    check.finish(settings)
 }
 
-fn listener(check: &mut Check, field: &str, spec: &Listener) -> ListenerSettings {
+fn listener(check: &mut Validator, field: &str, spec: &Listener) -> ListenerSettings {
     let networks = &spec.clear_text_login_networks;
     let field = format!("{field}.clearTextLoginNetworks");
     let clear_networks = check.each(&field, CLEAR_NETWORKS_MAX, networks, |text| {
@@ -116,6 +116,6 @@ fn listener(check: &mut Check, field: &str, spec: &Listener) -> ListenerSettings
         submission: spec.protocol != ListenerProtocol::SMTP,
         tls: spec.tls_mode(),
         auth,
-        clear_networks,
+        cleartext_login_networks: clear_networks,
     }
 }

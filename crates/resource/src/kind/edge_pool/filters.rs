@@ -11,7 +11,7 @@ pub(crate) const BLOCK_LISTS_MAX: usize = 16;
 /// Answers that are named for one block list; the large lists have about ten.
 pub(crate) const ANSWERS_MAX: usize = 64;
 /// Octets of a block list's zone: the 32 labels of an IPv6 address must fit before it (RFC 5782 section 2.4).
-pub(crate) const ZONE_OCTETS_MAX: usize = crate::validate::DOMAIN_OCTETS_MAX - 64;
+pub(crate) const ZONE_OCTETS_MAX: usize = crate::validate::DOMAIN_BYTES_MAX - 64;
 
 /// A mail filter that speaks the milter protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

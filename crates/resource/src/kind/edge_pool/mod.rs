@@ -235,13 +235,13 @@ pub struct Listener {
 /// Ports below this one are kept by the system for privileged processes.
 const PRIVILEGED_BELOW: u16 = 1024;
 /// What a privileged port is raised by to be a pod's port: 25 becomes 2525.
-const PORT_RAISE: u16 = 2500;
+const PRIVILEGED_PORT_OFFSET: u16 = 2500;
 
 impl Listener {
     /// Port of the pod.
     pub fn container_port(&self) -> u16 {
         let usual = match self.port < PRIVILEGED_BELOW {
-            true => self.port + PORT_RAISE,
+            true => self.port + PRIVILEGED_PORT_OFFSET,
             false => self.port,
         };
         self.container_port.unwrap_or(usual)

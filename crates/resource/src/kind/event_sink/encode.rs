@@ -3,14 +3,14 @@
 use events::Kind;
 
 use crate::document::{Audience, Document, DocumentKey, DocumentKind, SinkBody};
-use crate::encode::{Check, Fault, Named};
+use crate::encode::{FieldError, ResourceId, Validator};
 use crate::kind::EventSinkSpec;
 use crate::validate::{bounded, parse_host, parse_label, parse_secret_name};
 
 /// Sinks of one namespace. Each reads every shard's events, at a cost that all tenants share.
 const SINKS_MAX: usize = 16;
 /// Octets of a URL, as common proxies accept them.
-const URL_OCTETS_MAX: usize = 2048;
+const URL_BYTES_MAX: usize = 2048;
 /// Classes of one sink. Every event is compared with each.
 const CLASSES_MAX: usize = 32;
 /// Events of a batch: about the megabyte that web servers accept by default.
@@ -18,26 +18,26 @@ const BATCH_EVENTS_MAX: u32 = 1000;
 /// Seconds that a batch may wait. Waiting longer saves few requests.
 const BATCH_SECONDS_MAX: u32 = 60;
 
-/// An EventSink's document. `home` is the RelayCluster's namespace, and `earlier` the number of sinks that its own namespace already has.
+/// An EventSink's document. `cluster_namespace` is the RelayCluster's namespace, and `existing_count` the number of sinks that its own namespace already has.
 ///
 /// # Errors
 /// Everything that is wrong with it.
 pub fn event_sink(
-    of: Named<'_>,
+    of: ResourceId<'_>,
     spec: &EventSinkSpec,
-    home: &str,
-    earlier: usize,
-) -> Result<Document, Vec<Fault>> {
-    let mut check = Check::default();
-    if earlier >= SINKS_MAX {
+    cluster_namespace: &str,
+    existing_count: usize,
+) -> Result<Document, Vec<FieldError>> {
+    let mut check = Validator::default();
+    if existing_count >= SINKS_MAX {
         check.fault(
             "metadata.namespace",
             format!("a namespace may have {SINKS_MAX} EventSinks; delete another one"),
         );
     }
-    if spec.all_tenants && of.namespace != home {
+    if spec.all_tenants && of.namespace != cluster_namespace {
         let text = format!(
-            "only a sink in the RelayCluster's namespace, {home}, may see other tenants' mail; remove this field"
+            "only a sink in the RelayCluster's namespace, {cluster_namespace}, may see other tenants' mail; remove this field"
         );
         check.fault("spec.allTenants", text);
     }
@@ -65,7 +65,12 @@ pub fn event_sink(
         suspended: spec.suspended,
     };
     let key = DocumentKey::new(DocumentKind::EventSink, of.namespace, of.name);
-    check.document(Some(Document::of(key, of.generation, Audience::All, &body)))
+    check.document(Some(Document::encode(
+        key,
+        of.generation,
+        Audience::All,
+        &body,
+    )))
 }
 
 /// Checks the text only: delivery nodes judge the address when they connect. Errors do not quote the URL, which may hold a password.
@@ -78,9 +83,9 @@ fn parse_url(text: &str) -> Result<String, String> {
                 .into(),
         );
     }
-    if text.len() > URL_OCTETS_MAX {
+    if text.len() > URL_BYTES_MAX {
         return Err(format!(
-            "the URL has more than {URL_OCTETS_MAX} octets; shorten it"
+            "the URL has more than {URL_BYTES_MAX} octets; shorten it"
         ));
     }
     if text.contains(|c: char| !c.is_ascii_graphic() || "#<>`\\\"".contains(c)) {

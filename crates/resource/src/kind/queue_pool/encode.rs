@@ -1,6 +1,6 @@
 //! A QueuePool: checked only, because queue nodes take their settings from flags.
 
-use crate::encode::{Check, Fault};
+use crate::encode::{FieldError, Validator};
 use crate::kind::QueuePoolSpec;
 use crate::validate::{bounded, parse_quantity};
 
@@ -11,8 +11,8 @@ const VOLUME_MIN: u64 = 2 << 30;
 ///
 /// # Errors
 /// Everything that is wrong with it.
-pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<Fault>> {
-    let mut check = Check::default();
+pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<FieldError>> {
+    let mut check = Validator::default();
     match spec.replication_factor {
         1 | 3 | 5 => {
             let enough = bounded(spec.replicas, spec.replication_factor, 64);
@@ -32,5 +32,5 @@ pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<Fault>> {
     let size =
         parse_quantity(&spec.storage.size).and_then(|size| bounded(size, VOLUME_MIN, u64::MAX));
     check.value("spec.storage.size", size);
-    check.done(Some(()))
+    check.finish(Some(()))
 }

@@ -2,12 +2,12 @@
 
 use super::history::is_default;
 use super::pacing::encode::pacing_body;
-use crate::addresses::Addresses;
+use crate::addresses::AddressPattern;
 use crate::document::{
     Audience, ClusterBody, Document, DocumentKey, DocumentKind, EventsBody, NetworksBody,
     RetryBody, SuppressionBody,
 };
-use crate::encode::{Check, Fault, Named};
+use crate::encode::{FieldError, ResourceId, Validator};
 use crate::hostname::parse_hostname;
 use crate::kind::{LogAddresses, RelayClusterSpec};
 use crate::pacing::Pacing;
@@ -35,8 +35,11 @@ const TOKEN_LIFETIME_SECONDS_MAX: u32 = 315_360_000;
 ///
 /// # Errors
 /// Everything that is wrong with it.
-pub fn relay_cluster(of: Named<'_>, spec: &RelayClusterSpec) -> Result<Document, Vec<Fault>> {
-    let mut check = Check::default();
+pub fn relay_cluster(
+    of: ResourceId<'_>,
+    spec: &RelayClusterSpec,
+) -> Result<Document, Vec<FieldError>> {
+    let mut check = Validator::default();
     check.each(
         "spec.access.networks",
         CLUSTER_NETWORKS_MAX,
@@ -70,7 +73,7 @@ pub fn relay_cluster(of: Named<'_>, spec: &RelayClusterSpec) -> Result<Document,
         "spec.delivery.onlyTo",
         ONLY_TO_MAX,
         &spec.delivery.only_to,
-        |text| Addresses::parse(text),
+        |text| AddressPattern::parse(text),
     );
     let redirect_to = spec.delivery.redirect_to.as_deref();
     let redirect_to = redirect_to.map(parse_address).transpose();
@@ -169,5 +172,10 @@ pub fn relay_cluster(of: Named<'_>, spec: &RelayClusterSpec) -> Result<Document,
         max_token_lifetime_seconds,
     };
     let key = DocumentKey::new(DocumentKind::RelayCluster, of.namespace, of.name);
-    check.document(Some(Document::of(key, of.generation, Audience::All, &body)))
+    check.document(Some(Document::encode(
+        key,
+        of.generation,
+        Audience::All,
+        &body,
+    )))
 }

@@ -4,7 +4,7 @@ use crate::document::{
     Audience, Document, DocumentKey, DocumentKind, DomainBody, InboundBody, LimitsBody,
     OutboundBody, RecipientsBody, Requirement, SigningBody,
 };
-use crate::encode::{Check, Fault, Habitat, Named};
+use crate::encode::{FieldError, ResourceId, ResourceSource, Validator};
 use crate::kind::{
     DEFAULT_CLASS, DkimMode, HourlyLimits, OnMissingKey, OutboundSpec, RecipientsMode,
     RecipientsSpec, RelayDomainSpec, SmartHostAuth, TargetProtocol, TargetSpec, TargetTls,
@@ -22,7 +22,7 @@ const SMTP_PORT: u16 = 25;
 /// Networks of one RelayDomain.
 const DOMAIN_NETWORKS_MAX: usize = 32;
 /// Addresses that one domain lists: at four octets each they leave room for the rest of a document
-/// ([`crate::document::BODY_OCTETS_MAX`]).
+/// ([`crate::document::BODY_BYTES_MAX`]).
 const LISTED_MAX: usize = 5_000;
 /// Keys of a person's own for one domain.
 const IMPORTED_KEYS_MAX: usize = 4;
@@ -45,19 +45,19 @@ const CHANGED_IN_TRANSIT: [&str; 11] = [
     "Resent-Bcc",
 ];
 
-/// A RelayDomain's document. Whether its claim counts is for [`crate::judge`] to say.
+/// A RelayDomain's document. Whether its claim counts is for [`crate::resolve_domain_claims`] to say.
 ///
 /// # Errors
 /// Everything that is wrong with it.
 pub fn relay_domain(
-    of: Named<'_>,
+    of: ResourceId<'_>,
     spec: &RelayDomainSpec,
-    habitat: Habitat,
-) -> Result<Document, Vec<Fault>> {
-    let mut check = Check::default();
+    habitat: ResourceSource,
+) -> Result<Document, Vec<FieldError>> {
+    let mut check = Validator::default();
     let domain = check.value("spec.domain", parse_declared(&spec.domain));
     let every = spec.domain == EVERY_DOMAIN;
-    wildcard(&mut check, spec);
+    check_wildcard(&mut check, spec);
     if spec.inbound.is_none() && spec.outbound.is_none() {
         check.fault("spec", "neither inbound nor outbound: write `inbound: {}` to accept mail to the domain, `outbound` to accept mail from it");
     }
@@ -95,7 +95,7 @@ pub fn relay_domain(
             networks,
             |text| parse_network(text),
         );
-        dkim(&mut check, outbound);
+        check_dkim(&mut check, outbound);
         sign_headers(&mut check, &outbound.dkim.sign_headers);
         let field = "spec.outbound.smartHosts";
         let hosts = &outbound.smart_hosts;
@@ -136,24 +136,24 @@ pub fn relay_domain(
             inbound,
             outbound,
             retired: None,
-            requirement: Requirement::of_domain(spec),
+            requirement: Requirement::for_domain(spec),
         };
         let key = DocumentKey::new(DocumentKind::RelayDomain, of.namespace, of.name);
-        Document::of(key, of.generation, Audience::All, &body)
+        Document::encode(key, of.generation, Audience::All, &body)
     });
     check.document(document)
 }
 
 /// The document of a RelayDomain that cannot be used as it is: nothing is relayed for it, and no wildcard covers it. `None`: it
 /// names no domain.
-pub fn held_domain(of: Named<'_>, spec: &RelayDomainSpec) -> Option<Document> {
+pub fn placeholder_domain(of: ResourceId<'_>, spec: &RelayDomainSpec) -> Option<Document> {
     let body = DomainBody {
         domain: parse_declared(&spec.domain).ok()?,
         tenant: of.namespace.into(),
         ..DomainBody::default()
     };
     let key = DocumentKey::new(DocumentKind::RelayDomain, of.namespace, of.name);
-    Some(Document::of(key, of.generation, Audience::All, &body))
+    Some(Document::encode(key, of.generation, Audience::All, &body))
 }
 
 /// `None`: there are none.
@@ -165,7 +165,7 @@ pub(crate) fn limits(spec: &HourlyLimits) -> Option<LimitsBody> {
 }
 
 /// What a wildcard cannot mean: a relay that takes mail to every domain is an open relay.
-fn wildcard(check: &mut Check, spec: &RelayDomainSpec) {
+fn check_wildcard(check: &mut Validator, spec: &RelayDomainSpec) {
     let every = spec.domain == EVERY_DOMAIN;
     if let Some(inbound) = &spec.inbound {
         let top = spec.domain.strip_prefix("*.");
@@ -185,7 +185,7 @@ fn wildcard(check: &mut Check, spec: &RelayDomainSpec) {
 
 /// `None`: mail to every address is taken, as by programs that do not know the field.
 fn known_recipients(
-    check: &mut Check,
+    check: &mut Validator,
     spec: &RecipientsSpec,
     declared: &str,
 ) -> Option<RecipientsBody> {
@@ -198,7 +198,7 @@ fn known_recipients(
         check.fault(LIST, text);
         return None;
     }
-    let parse = |entry: &String| recipients::listed(entry, declared);
+    let parse = |entry: &String| recipients::hash_list_entry(entry, declared);
     let mut list = check.each(LIST, LISTED_MAX, &spec.list, parse);
     list.sort_unstable();
     list.dedup();
@@ -209,7 +209,7 @@ fn known_recipients(
     }
 }
 
-fn dkim(check: &mut Check, outbound: &OutboundSpec) {
+fn check_dkim(check: &mut Validator, outbound: &OutboundSpec) {
     let dkim = &outbound.dkim;
     if (dkim.mode == DkimMode::Imported) == dkim.keys.is_empty() {
         check.fault(
@@ -261,7 +261,7 @@ fn dkim(check: &mut Check, outbound: &OutboundSpec) {
     }
 }
 
-fn sign_headers(check: &mut Check, names: &[String]) {
+fn sign_headers(check: &mut Validator, names: &[String]) {
     const FIELD: &str = "spec.outbound.dkim.signHeaders";
     // In a signature a colon would end the name, and a semicolon the list.
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b":;".contains(&byte);
@@ -290,14 +290,18 @@ fn sign_headers(check: &mut Check, names: &[String]) {
     }
 }
 
-fn parse_target(spec: &TargetSpec, namespace: &str, habitat: Habitat) -> Result<Target, String> {
+fn parse_target(
+    spec: &TargetSpec,
+    namespace: &str,
+    habitat: ResourceSource,
+) -> Result<Target, String> {
     let port = bounded(spec.port, 1, u16::MAX).map_err(|text| format!("port: {text}"))?;
     let host = match (&spec.host, &spec.service_ref, habitat) {
-        (_, Some(_), Habitat::Files) => {
+        (_, Some(_), ResourceSource::Files) => {
             return Err("serviceRef works on Kubernetes only; write host: NAME".into());
         }
         (Some(_), Some(_), _) => return Err("both host and serviceRef; write one of them".into()),
-        (None, Some(service), Habitat::Kubernetes) => {
+        (None, Some(service), ResourceSource::Kubernetes) => {
             Host::Name(format!("{}.{namespace}.svc", parse_label(&service.name)?))
         }
         (Some(host), None, _) => parse_next_hop(host)?,

@@ -104,7 +104,7 @@ impl Verification {
     }
 
     /// What a document's number means. A later program may know more modes: what this one does not know refuses nobody.
-    pub fn of_number(number: u32) -> Verification {
+    pub fn from_number(number: u32) -> Verification {
         match number {
             1 => Verification::Off,
             2 => Verification::Enforce,

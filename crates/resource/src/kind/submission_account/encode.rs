@@ -2,16 +2,16 @@
 
 use sasl::Verifier;
 
-use crate::account::folded;
-use crate::addresses::Addresses;
+use crate::account::normalize_username;
+use crate::addresses::AddressPattern;
 use crate::document::{AccountBody, Audience, Document, DocumentKey, DocumentKind};
-use crate::encode::{Check, Fault, Named};
+use crate::encode::{FieldError, ResourceId, Validator};
 use crate::kind::relay_domain::encode::limits;
 use crate::kind::{AccountState, SubmissionAccountSpec};
 use crate::validate::{parse_label, parse_network, parse_secret_name};
 
 /// Octets of a name to log in with: an address at most.
-const USERNAME_OCTETS_MAX: usize = 254;
+const USERNAME_BYTES_MAX: usize = 254;
 /// Passwords of an account at once: the one in use, and the next or the former.
 const VERIFIERS_MAX: usize = 2;
 /// Domains and addresses of an account.
@@ -30,7 +30,7 @@ pub struct AccountSecret {
 
 /// Name that an account logs in with.
 pub fn account_username(
-    of: Named<'_>,
+    of: ResourceId<'_>,
     spec: &SubmissionAccountSpec,
     secret: &AccountSecret,
 ) -> String {
@@ -39,16 +39,16 @@ pub fn account_username(
     written.map_or_else(usual, |name| name.trim().to_owned())
 }
 
-/// A SubmissionAccount's document. Whether its name and its senders count is for [`crate::judge_accounts`] to say.
+/// A SubmissionAccount's document. Whether its name and its senders count is for [`crate::validate_accounts`] to say.
 ///
 /// # Errors
 /// Everything that is wrong with it.
 pub fn submission_account(
-    of: Named<'_>,
+    of: ResourceId<'_>,
     spec: &SubmissionAccountSpec,
     secret: &AccountSecret,
-) -> Result<Document, Vec<Fault>> {
-    let mut check = Check::default();
+) -> Result<Document, Vec<FieldError>> {
+    let mut check = Validator::default();
     let username = parse_username(&account_username(of, spec, secret));
     let username = check.value("spec.username", username);
     let written = check.each("spec.verifiers", VERIFIERS_MAX, &spec.verifiers, |text| {
@@ -80,7 +80,7 @@ pub fn submission_account(
         check.fault("spec.senders", text);
     }
     let senders = check.each("spec.senders", SENDERS_MAX, &spec.senders, |text| {
-        Addresses::parse(text)
+        AddressPattern::parse(text)
     });
     let networks = check.each(
         "spec.networks",
@@ -106,7 +106,7 @@ pub fn submission_account(
             suspended: spec.state == AccountState::Suspended,
             service_account: spec.service_account_name.clone().unwrap_or_default(),
         };
-        Document::of(key, of.generation, Audience::Edge, &body)
+        Document::encode(key, of.generation, Audience::Edge, &body)
     });
     check.document(document)
 }
@@ -125,10 +125,10 @@ fn parse_verifier(text: &str) -> Result<Verifier, String> {
 
 fn parse_username(text: &str) -> Result<String, String> {
     let is_word = !text.contains(|c: char| c.is_whitespace() || c.is_control());
-    match is_word && (1..=USERNAME_OCTETS_MAX).contains(&folded(text).len()) {
+    match is_word && (1..=USERNAME_BYTES_MAX).contains(&normalize_username(text).len()) {
         true => Ok(text.into()),
         false => Err(format!(
-            "`{text}` is no name to log in with; write 1 to {USERNAME_OCTETS_MAX} characters without blanks"
+            "`{text}` is no name to log in with; write 1 to {USERNAME_BYTES_MAX} characters without blanks"
         )),
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::rules::{POLICY, TRANSACTION};
-use super::{About, Codes, Rule, Status};
+use super::{CodePattern, FailureScope, Rule, StatusPattern};
 use crate::client::types::Stage;
 
 impl fmt::Display for Rule {
@@ -23,39 +23,41 @@ impl fmt::Display for Rule {
             false => list(self.stages.iter().map(stage).collect()),
         };
         let codes = match self.codes {
-            Codes::Any => "4yz, 5yz".to_owned(),
-            Codes::Permanent => "5yz".to_owned(),
-            Codes::These(codes) => list(codes.iter().map(u16::to_string).collect()),
+            CodePattern::Any => "4yz, 5yz".to_owned(),
+            CodePattern::Permanent => "5yz".to_owned(),
+            CodePattern::These(codes) => list(codes.iter().map(u16::to_string).collect()),
         };
-        let status = |status: &Status| match status {
-            Status::Absent => "none".to_owned(),
-            Status::Subject(subject) => format!("X.{subject}.Y"),
-            Status::Details(subject, from, to) if from == to => format!("X.{subject}.{from}"),
-            Status::Details(subject, from, to) => format!("X.{subject}.{from} to {to}"),
+        let status = |status: &StatusPattern| match status {
+            StatusPattern::Absent => "none".to_owned(),
+            StatusPattern::Subject(subject) => format!("X.{subject}.Y"),
+            StatusPattern::Details(subject, from, to) if from == to => {
+                format!("X.{subject}.{from}")
+            }
+            StatusPattern::Details(subject, from, to) => format!("X.{subject}.{from} to {to}"),
         };
         let enhanced = match self.enhanced == POLICY {
             true => "policy".to_owned(),
             false => list(self.enhanced.iter().map(status).collect()),
         };
         let phrases = |phrases: &[&str]| list(phrases.iter().map(|p| format!("“{p}”")).collect());
-        let mut says = phrases(self.says);
-        if !self.and_says.is_empty() {
-            says += &format!(" **and** {}", phrases(self.and_says));
+        let mut says = phrases(self.phrases);
+        if !self.and_phrases.is_empty() {
+            says += &format!(" **and** {}", phrases(self.and_phrases));
         }
         let hop = if self.declared_only {
             "declared"
         } else {
             "any"
         };
-        let about = match self.about {
-            About::Message => "the message",
-            About::Session => "the session",
-            About::Setup => "our set-up",
+        let about = match self.scope {
+            FailureScope::Message => "the message",
+            FailureScope::Session => "the session",
+            FailureScope::Setup => "our set-up",
         };
         write!(
             f,
             "| {stages} | {codes} | {enhanced} | {says} | {hop} | **{about}** | {} |",
-            self.why
+            self.explanation
         )
     }
 }

@@ -5,13 +5,16 @@ use events::Reason;
 use super::tests::reply;
 use super::*;
 
-fn meaning(line: &str, stage: Stage, hop: NextHop) -> (About, Reason) {
+fn meaning(line: &str, stage: Stage, hop: NextHop) -> (FailureScope, Reason) {
     let reply = reply(line);
-    (About::of(&reply, stage, hop), reason_of(&reply, stage, hop))
+    (
+        FailureScope::classify(&reply, stage, hop),
+        reason_from_reply(&reply, stage, hop),
+    )
 }
 
 #[test]
-fn mail_waits_while_our_address_is_blocked_or_throttled() {
+fn blocked_or_throttled_ip_defers_mail() {
     let envelope = [Stage::Mail, Stage::Rcpt];
     let any = [Stage::Mail, Stage::Rcpt, Stage::FinalDot];
     for (stages, line) in [
@@ -65,7 +68,7 @@ fn mail_waits_while_our_address_is_blocked_or_throttled() {
         (&envelope, "521 5.2.1 192.0.2.7 is blocked"),
     ] {
         for stage in stages {
-            let expected = (About::Setup, Reason::Reputation);
+            let expected = (FailureScope::Setup, Reason::Reputation);
             assert_eq!(
                 meaning(line, *stage, NextHop::Mx),
                 expected,
@@ -116,14 +119,14 @@ fn a_verdict_that_resembles_a_block_or_a_limit_bounces() {
     ] {
         assert_eq!(
             meaning(line, stage, NextHop::Mx),
-            (About::Message, reason),
+            (FailureScope::Message, reason),
             "{line}"
         );
     }
 }
 
 #[test]
-fn exchange_codes_about_our_account_wait_only_at_a_declared_host() {
+fn exchange_account_codes_defer_only_at_declared_host() {
     for line in [
         "550 5.7.233 The limit for external recipients is reached",
         "550 5.7.711 Access denied, bad inbound connector. AS(2204)",
@@ -132,8 +135,8 @@ fn exchange_codes_about_our_account_wait_only_at_a_declared_host() {
     ] {
         for stage in [Stage::Mail, Stage::Rcpt, Stage::FinalDot] {
             let declared = meaning(line, stage, NextHop::Declared);
-            assert_eq!(declared, (About::Setup, Reason::Setup), "{line}");
-            assert_eq!(meaning(line, stage, NextHop::Mx).0, About::Message);
+            assert_eq!(declared, (FailureScope::Setup, Reason::Setup), "{line}");
+            assert_eq!(meaning(line, stage, NextHop::Mx).0, FailureScope::Message);
         }
     }
     for line in [
@@ -141,7 +144,7 @@ fn exchange_codes_about_our_account_wait_only_at_a_declared_host() {
         "550 5.7.703 Messages to this recipient are blocked by your organization",
     ] {
         let (about, _) = meaning(line, Stage::Rcpt, NextHop::Declared);
-        assert_eq!(about, About::Message, "{line}");
+        assert_eq!(about, FailureScope::Message, "{line}");
     }
 }
 
@@ -152,15 +155,18 @@ fn a_full_mailbox_with_552_bounces() {
         "552 5.5.0 Quota exceeded",
         "552 Mailbox limit exceeded",
     ] {
-        let expected = (About::Message, Reason::Mailbox);
+        let expected = (FailureScope::Message, Reason::Mailbox);
         assert_eq!(meaning(line, Stage::Rcpt, NextHop::Mx), expected);
     }
     let line = "552 Too many recipients, the list is full";
-    assert_eq!(meaning(line, Stage::Rcpt, NextHop::Mx).0, About::Session);
+    assert_eq!(
+        meaning(line, Stage::Rcpt, NextHop::Mx).0,
+        FailureScope::Session
+    );
 }
 
 #[test]
-fn every_refusal_in_the_provider_tables_does_what_the_manual_says() {
+fn provider_rejections_match_the_manual() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/relay-through-a-provider.md"
@@ -183,8 +189,8 @@ fn every_refusal_in_the_provider_tables_does_what_the_manual_says() {
         };
         for line in cells[1].split('`').skip(1).step_by(2) {
             let reply = reply(line);
-            let about = About::of(&reply, stage, NextHop::Declared);
-            let bounces = reply.is_permanent() && about == About::Message;
+            let about = FailureScope::classify(&reply, stage, NextHop::Declared);
+            let bounces = reply.is_permanent() && about == FailureScope::Message;
             if cells[3] != if bounces { "bounces" } else { "waits" } {
                 wrong.push(line);
             }

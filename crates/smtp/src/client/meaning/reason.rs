@@ -5,7 +5,7 @@ use mail::{EnhancedCode, Reply};
 
 use super::phrases::UNKNOWN_USER;
 use super::rules::RULES;
-use super::{About, NextHop, ReplyText};
+use super::{FailureScope, NextHop, ReplyText};
 use crate::client::types::Stage;
 
 /// Hosts refuse a sender with the same codes and words as a recipient, and often only after RCPT.
@@ -152,45 +152,45 @@ pub fn reason(code: u16, enhanced: &str, text: &str) -> Reason {
         enhanced: EnhancedCode::parse(enhanced),
         text: text.to_owned().into(),
     };
-    reason_of(&reply, Stage::Rcpt, NextHop::Mx)
+    reason_from_reply(&reply, Stage::Rcpt, NextHop::Mx)
 }
 
 /// The class of a reply that is no success.
-pub fn reason_of(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
-    let words = ReplyText::of(&reply.text, stage);
+pub fn reason_from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
+    let words = ReplyText::normalize(&reply.text, stage);
     let rule = RULES
         .iter()
         .find(|rule| rule.matches(stage, reply, &words, hop));
     if let Some(reason) = rule.and_then(|rule| rule.reason) {
         return reason;
     }
-    let about = rule.map_or(About::Message, |rule| rule.about);
+    let about = rule.map_or(FailureScope::Message, |rule| rule.scope);
     // A block keeps its class when an earlier row decided, as for 421, and with a temporary code.
     let is_block = RULES.iter().any(|rule| {
         rule.reason == Some(Reason::Reputation)
             && rule.matches_with_any_code(stage, reply, &words, hop)
     });
     match about {
-        About::Setup => Reason::Setup,
+        FailureScope::Setup => Reason::Setup,
         _ if is_block => Reason::Reputation,
-        About::Session => Reason::Connection,
-        About::Message => match reason_of_verdict(reply, &words) {
+        FailureScope::Session => Reason::Connection,
+        FailureScope::Message => match reason_from_status_and_text(reply, &words) {
             Reason::UnknownRecipient | Reason::UnknownDomain
-                if stage == Stage::Mail || words.say_any(SENDER) =>
+                if stage == Stage::Mail || words.contains_any(SENDER) =>
             {
                 Reason::Policy
             }
-            Reason::UnknownRecipient if words.say_any(ADDRESS_MAY_EXIST) => Reason::Other,
+            Reason::UnknownRecipient if words.contains_any(ADDRESS_MAY_EXIST) => Reason::Other,
             reason => reason,
         },
     }
 }
 
 /// The class by the enhanced status code (RFC 3463 section 3) and the words.
-fn reason_of_verdict(reply: &Reply, words: &ReplyText) -> Reason {
+fn reason_from_status_and_text(reply: &Reply, words: &ReplyText) -> Reason {
     let by_words = PHRASES
         .iter()
-        .find(|(_, phrases)| words.say_any(phrases))
+        .find(|(_, phrases)| words.contains_any(phrases))
         .map(|(reason, _)| *reason);
     let status = reply.enhanced.or_else(|| status_in_text(&reply.text));
     match status.map(|code| (code.subject, code.detail)) {
@@ -202,11 +202,11 @@ fn reason_of_verdict(reply: &Reply, words: &ReplyText) -> Reason {
         // Exchange gives an unknown recipient the code of a null MX.
         Some((1, 10)) if by_words == Some(Reason::UnknownRecipient) => Reason::UnknownRecipient,
         // Microsoft 365, for an address that is not in the organisation's directory.
-        Some((4, 1)) if words.say("recipient address rejected access denied") => {
+        Some((4, 1)) if words.contains_phrase("recipient address rejected access denied") => {
             Reason::UnknownRecipient
         }
         // Outlook.com. Without this code the words are RFC 5321's text for any 550.
-        Some((5, 0)) if words.say("mailbox unavailable") => {
+        Some((5, 0)) if words.contains_phrase("mailbox unavailable") => {
             by_words.unwrap_or(Reason::UnknownRecipient)
         }
         Some((1, 2 | 10) | (4, 4)) => Reason::UnknownDomain,
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn large_receivers_name_an_unknown_recipient_in_their_own_way() {
+    fn recognizes_provider_specific_unknown_recipient() {
         for (enhanced, text) in [
             (
                 "5.4.1",
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_fits_a_valid_address_is_no_unknown_recipient() {
+    fn possibly_valid_address_is_not_unknown_recipient() {
         use Reason::*;
         for (code, enhanced, text, expected) in [
             (
@@ -350,12 +350,15 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_mail_is_never_about_the_recipient() {
+    fn mail_from_rejection_is_never_unknown_recipient() {
         let reply = Reply {
             code: 550,
             enhanced: None,
             text: "User unknown".into(),
         };
-        assert_eq!(reason_of(&reply, Stage::Mail, NextHop::Mx), Reason::Policy);
+        assert_eq!(
+            reason_from_reply(&reply, Stage::Mail, NextHop::Mx),
+            Reason::Policy
+        );
     }
 }

@@ -14,18 +14,18 @@ const MX: &[NextHop] = &[NextHop::Mx];
 const DECLARED: &[NextHop] = &[NextHop::Declared];
 const BOTH: &[NextHop] = &[NextHop::Mx, NextHop::Declared];
 
-fn check(table: &[(&[NextHop], Stage, &str, About)]) {
+fn check(table: &[(&[NextHop], Stage, &str, FailureScope)]) {
     for (hops, stage, line, about) in table {
         for hop in *hops {
-            let got = About::of(&reply(line), *stage, *hop);
+            let got = FailureScope::classify(&reply(line), *stage, *hop);
             assert_eq!(got, *about, "{hop:?}, {stage:?}: {line}");
         }
     }
 }
 
 #[test]
-fn what_is_about_our_set_up_waits() {
-    use About::{Message, Setup};
+fn setup_rejections_are_deferred() {
+    use FailureScope::{Message, Setup};
     use Stage::{Data, FinalDot, Greeting, Hello, Mail, Rcpt};
     check(&[
         // A password or TLS comes first, whoever says it.
@@ -204,7 +204,7 @@ fn what_is_about_our_set_up_waits() {
 
 /// Postfix and many others return mail for these.
 #[test]
-fn what_large_receivers_and_providers_say_of_our_set_up_waits() {
+fn provider_setup_rejections_are_deferred() {
     for line in [
         "553 5.7.1 [BL21] Connections will not be accepted from 192.0.2.7, because the ip is in Spamhaus's list",
         "553 5.3.0 mx599 DNSBL:RBL 521< 192.0.2.7 >_is_blocked.For assistance write to us",
@@ -226,8 +226,8 @@ fn what_large_receivers_and_providers_say_of_our_set_up_waits() {
         "551 5.7.1 Sender host address is blacklisted",
     ] {
         check(&[
-            (BOTH, Stage::Mail, line, About::Setup),
-            (BOTH, Stage::Rcpt, line, About::Setup),
+            (BOTH, Stage::Mail, line, FailureScope::Setup),
+            (BOTH, Stage::Rcpt, line, FailureScope::Setup),
         ]);
     }
     for line in [
@@ -244,15 +244,15 @@ fn what_large_receivers_and_providers_say_of_our_set_up_waits() {
         "554 Message rejected: Sending suspended for this account",
     ] {
         check(&[
-            (DECLARED, Stage::Rcpt, line, About::Setup),
-            (MX, Stage::Rcpt, line, About::Message),
+            (DECLARED, Stage::Rcpt, line, FailureScope::Setup),
+            (MX, Stage::Rcpt, line, FailureScope::Message),
         ]);
     }
 }
 
 /// As providers document their refusals.
 #[test]
-fn what_is_about_our_account_waits() {
+fn account_rejections_are_deferred() {
     for line in [
         "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException; Failed to process message",
         "554 5.2.0 The message can't be submitted because the sender's submission quota was exceeded.",
@@ -263,23 +263,23 @@ fn what_is_about_our_account_waits() {
         "554 Access denied: User ARN is not authorized to perform ses:SendRawEmail on resource ARN",
         "454 Throttling failure: Maximum sending rate exceeded.",
     ] {
-        check(&[(DECLARED, Stage::FinalDot, line, About::Setup)]);
+        check(&[(DECLARED, Stage::FinalDot, line, FailureScope::Setup)]);
     }
     let full = "554 5.2.2 mailbox full; STOREDRV.Deliver.Exception:QuotaExceededException.MapiExceptionShutoffQuotaExceeded";
-    check(&[(BOTH, Stage::FinalDot, full, About::Message)]);
+    check(&[(BOTH, Stage::FinalDot, full, FailureScope::Message)]);
     for line in [
         "535 5.7.8 user unknown",
         "550 5.7.30 Basic authentication is not supported for Client Submission.",
         "534-5.7.9 Application-specific password required.\n534 5.7.9 gsmtp",
         "554 5.5.1 no",
     ] {
-        check(&[(BOTH, Stage::Auth, line, About::Setup)]);
+        check(&[(BOTH, Stage::Auth, line, FailureScope::Setup)]);
     }
 }
 
 #[test]
-fn what_is_about_the_session_waits() {
-    use About::Session;
+fn session_rejections_are_deferred() {
+    use FailureScope::Session;
     use Stage::{Auth, FinalDot, Greeting, Hello, Mail, Rcpt, StartTls};
     check(&[
         (BOTH, Auth, "454 4.7.0 Too many login attempts", Session),
@@ -314,8 +314,8 @@ fn what_is_about_the_session_waits() {
 }
 
 #[test]
-fn a_verdict_is_one_whatever_words_are_in_it() {
-    use About::Message;
+fn message_rejections_ignore_misleading_words() {
+    use FailureScope::Message;
     use Stage::{Data, FinalDot, Mail, Rcpt};
     check(&[
         (BOTH, Rcpt, "552 5.2.2 mailbox full", Message),
@@ -400,7 +400,7 @@ fn a_verdict_is_one_whatever_words_are_in_it() {
 }
 
 #[test]
-fn local_parts_and_links_of_the_sender_decide_nothing() {
+fn local_parts_and_sender_urls_are_ignored() {
     for (stage, line) in [
         (Stage::Rcpt, r#"550 "too many connections a"@x.test: no"#),
         (Stage::Rcpt, r#"550 <"a@b your ip blocked c"@x.test>: no"#),
@@ -413,18 +413,23 @@ fn local_parts_and_links_of_the_sender_decide_nothing() {
         ),
         (Stage::FinalDot, "554 bad link x.test/starttls"),
     ] {
-        check(&[(BOTH, stage, line, About::Message)]);
+        check(&[(BOTH, stage, line, FailureScope::Message)]);
     }
 }
 
 #[test]
-fn a_long_text_costs_little_and_cuts_no_character() {
+fn long_text_is_truncated_at_char_boundary() {
     let text = format!("550 {}", "ü".repeat(2 * TEXT_BYTES_READ));
-    assert!(ReplyText::of(&reply(&text).text, Stage::Rcpt).0.len() <= TEXT_BYTES_READ + 2);
+    assert!(
+        ReplyText::normalize(&reply(&text).text, Stage::Rcpt)
+            .0
+            .len()
+            <= TEXT_BYTES_READ + 2
+    );
 }
 
 #[test]
-fn the_table_stands_in_the_documentation() {
+fn documentation_table_matches_rules() {
     let page = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/next-hop-replies.md"

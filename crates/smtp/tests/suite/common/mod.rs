@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// One session under test.
-pub trait World {
+pub trait ScriptedSession {
     /// Applies one line of input; None: the line is no input but an expectation.
     fn input(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()>;
     /// What arrives.
@@ -20,7 +20,7 @@ pub trait World {
 }
 
 /// Plays all scripts of a folder.
-pub fn play_all(folder: &str, world: impl Fn(Instant) -> Box<dyn World>) {
+pub fn play_all(folder: &str, world: impl Fn(Instant) -> Box<dyn ScriptedSession>) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/scripts")
         .join(folder);
@@ -31,10 +31,10 @@ pub fn play_all(folder: &str, world: impl Fn(Instant) -> Box<dyn World>) {
         let path = entry.unwrap().path();
         let script = std::fs::read_to_string(&path).unwrap();
         let whole = play(&script, false, &world);
-        let octets = play(&script, true, &world);
+        let bytewise = play(&script, true, &world);
         assert_eq!(
             whole,
-            octets,
+            bytewise,
             "{}: octet by octet it goes otherwise",
             path.display()
         );
@@ -69,7 +69,11 @@ fn difference(expected: &str, got: &str) -> String {
 }
 
 /// The script as it goes.
-fn play(script: &str, octets: bool, world: &impl Fn(Instant) -> Box<dyn World>) -> String {
+fn play(
+    script: &str,
+    bytewise: bool,
+    world: &impl Fn(Instant) -> Box<dyn ScriptedSession>,
+) -> String {
     let mut now = Instant::now();
     let start = now;
     let mut world = world(now);
@@ -114,7 +118,7 @@ fn play(script: &str, octets: bool, world: &impl Fn(Instant) -> Box<dyn World>) 
             world.drain(&mut events);
         }
         let packet = std::mem::take(&mut packet);
-        for bytes in packet.chunks(if octets { 1 } else { packet.len().max(1) }) {
+        for bytes in packet.chunks(if bytewise { 1 } else { packet.len().max(1) }) {
             world.feed(bytes, now);
             world.drain(&mut events);
         }

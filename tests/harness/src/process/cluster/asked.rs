@@ -4,7 +4,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use proto::client::{ConfigNews, QueueClient};
+use proto::client::{ConfigUpdate, QueueClient};
 use proto::{Role, pki};
 use tokio::process::Command;
 
@@ -12,7 +12,7 @@ use super::{Cluster, text};
 use crate::process::node::program;
 
 /// A command that takes longer hangs.
-const COMMAND: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// `postroad` with these arguments, as an administrator of this cluster.
@@ -28,12 +28,12 @@ impl Cluster {
     /// Runs [`Self::command`] to its end.
     pub async fn postroad(&self, args: &[&str]) -> Result<Output> {
         let mut command = self.command(args)?;
-        let output = tokio::time::timeout(COMMAND, command.output()).await;
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
         Ok(output.with_context(|| format!("postroad {args:?} does not end"))??)
     }
 
     /// All documents that a certificate of this role is given.
-    pub async fn told(&self, role: Role) -> Result<ConfigNews> {
+    pub async fn config_for_role(&self, role: Role) -> Result<ConfigUpdate> {
         // A queue node is named by its id; any will do that is none of the cluster's.
         let name = match role {
             Role::Queue => "99".to_owned(),
@@ -43,6 +43,6 @@ impl Cluster {
         pki::issue(&self.dir.path().join("ca"), role, &name, &pki)?;
         let client: QueueClient = self.client(&name)?;
         let mut stream = client.config().watch();
-        Ok(tokio::time::timeout(COMMAND, stream.next()).await?)
+        Ok(tokio::time::timeout(COMMAND_TIMEOUT, stream.next()).await?)
     }
 }

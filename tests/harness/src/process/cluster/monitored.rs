@@ -11,13 +11,13 @@ use super::Cluster;
 impl Cluster {
     /// The loopback port of a node's `/metrics`.
     pub fn admin_port(&self, name: &str) -> Result<u16> {
-        Ok(self.places.get(name).context("no such node")?.admin)
+        Ok(self.node_configs.get(name).context("no such node")?.admin)
     }
 
     /// Gives an edge or delivery node a new certificate with this lifetime.
     pub fn replace_certificate(&self, role: Role, name: &str, life: Duration) -> Result<()> {
         let dir = self.dir.path().join("ca");
-        let ca = pki::Pair {
+        let ca = pki::CertificateAndKey {
             certificate: fs::read_to_string(dir.join(pki::CA_CERTIFICATE))?,
             key: fs::read_to_string(dir.join(pki::CA_KEY))?,
         };

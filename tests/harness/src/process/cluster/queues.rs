@@ -8,7 +8,7 @@ use proto::{QueueClient, Role};
 use super::{CLUSTER, Cluster};
 
 impl Cluster {
-    pub(super) fn place_queue(&mut self, id: u32, peer: u16, state: &str) -> Result<()> {
+    pub(super) fn configure_queue_node(&mut self, id: u32, peer: u16, state: &str) -> Result<()> {
         let client = format!("127.0.0.1:{}", free_port()?);
         self.clients.insert(id, client.clone());
         self.peers.insert(id, peer);
@@ -34,31 +34,31 @@ impl Cluster {
             "--hostname",
             "queue.chaos.test",
         ];
-        self.place(Role::Queue, &id, &args)
+        self.configure_node(Role::Queue, &id, &args)
     }
 
     /// Places another queue node that waits to be added, and starts it. Returns the address at which replicas reach it.
-    pub fn wait_to_join(&mut self, id: u32) -> Result<String> {
+    pub fn spawn_joining_node(&mut self, id: u32) -> Result<String> {
         let peer = free_port()?;
-        self.place_queue(id, peer, "existing")?;
+        self.configure_queue_node(id, peer, "existing")?;
         self.spawn(&format!("queue-{id}"))?;
         Ok(format!("127.0.0.1:{peer}"))
     }
 
     /// Empties a queue node's directory and starts it again under its old id, to join.
-    pub fn come_back_empty(&mut self, id: u32) -> Result<()> {
+    pub fn restart_with_empty_disk(&mut self, id: u32) -> Result<()> {
         let name = format!("queue-{id}");
         let data = self.data(&name);
         std::fs::remove_dir_all(&data)?;
         std::fs::create_dir(&data)?;
         let peer = self.peers.get(&id).copied().context("no such queue node")?;
         std::fs::remove_dir_all(self.pki(&name))?;
-        self.place_queue(id, peer, "existing")?;
+        self.configure_queue_node(id, peer, "existing")?;
         self.spawn(&name)
     }
 
     /// The queue node that leads the control group, as far as this client knows.
-    pub fn leads_control(&self, admin: &QueueClient) -> Option<String> {
+    pub fn control_leader(&self, admin: &QueueClient) -> Option<String> {
         let view = admin.view();
         let leader = view.leader_of_group(0)?;
         let (id, _) = self.clients.iter().find(|(_, at)| at.as_str() == leader)?;
@@ -66,8 +66,8 @@ impl Cluster {
     }
 
     /// Gives a node another value for an argument that it has, from its next start on.
-    pub fn change(&mut self, name: &str, argument: &str, value: &str) -> Result<()> {
-        let place = self.places.get_mut(name).context("no such node")?;
+    pub fn set_argument(&mut self, name: &str, argument: &str, value: &str) -> Result<()> {
+        let place = self.node_configs.get_mut(name).context("no such node")?;
         let at = place.args.iter().position(|arg| arg == argument);
         let at = at.with_context(|| format!("{name} has no {argument}"))?;
         let old = place.args.get_mut(at + 1).context("it has no value")?;

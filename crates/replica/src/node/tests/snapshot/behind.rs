@@ -5,20 +5,20 @@ use super::*;
 /// A snapshot is made of what is durably applied, and that may be behind where all other replicas are: the log went on
 /// over it, and whoever got it needed another one. Found by the simulation (churn).
 #[test]
-fn the_log_waits_for_a_snapshot_that_was_made_behind_where_everybody_else_is() {
+fn truncation_waits_for_snapshot_behind_other_replicas() {
     let mut room = room(0);
     room.tick(12);
-    room.deaf = Some(2);
+    room.dropping_inbound = Some(2);
     for ticket in 0..10 {
         room.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
     }
-    let truncate = |room: &mut Room, upto: u64| {
+    let truncate = |room: &mut TestCluster, upto: u64| {
         let over_budget = true;
         room.handle(0, Input::Truncate { upto, over_budget });
         room.groups[0].status().first
     };
     assert_eq!(truncate(&mut room, 5), 6);
-    room.deaf = None;
+    room.dropping_inbound = None;
     let mut makes = 0;
     let mut sent = None;
     for _ in 0..40 {
@@ -29,7 +29,7 @@ fn the_log_waits_for_a_snapshot_that_was_made_behind_where_everybody_else_is() {
             match action {
                 Action::Snapshot(SnapshotAction::Make { to }) => {
                     makes += 1;
-                    let made = Some(Made {
+                    let made = Some(SnapshotMeta {
                         id: 7,
                         index: 5,
                         term: room.groups[k].term(),
@@ -46,10 +46,10 @@ fn the_log_waits_for_a_snapshot_that_was_made_behind_where_everybody_else_is() {
     }
     let (k, send) = sent.expect("it is sent");
     assert_eq!(truncate(&mut room, 11), 6, "it is on its way");
-    room.carry_one(k, send, &mut || Fate::Arrives);
+    room.run_snapshot_action(k, send, &mut || TransferOutcome::Arrives);
     for _ in 0..20 {
         room.tick(1);
-        room.carry(|| Fate::Arrives);
+        room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert_eq!(makes, 1);
     assert_eq!(room.groups[2].status().applied, 11, "it needs no other one");
@@ -57,9 +57,9 @@ fn the_log_waits_for_a_snapshot_that_was_made_behind_where_everybody_else_is() {
 }
 
 #[test]
-fn an_idle_group_promotes_a_learner_whose_snapshot_is_installed_before_it_is_reported() {
+fn idle_group_promotes_learner_after_late_snapshot_report() {
     let groups = (1..=4).map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20));
-    let mut room = Room::new(groups.collect());
+    let mut room = TestCluster::new(groups.collect());
     room.dead = Some(3);
     room.tick(12);
     room.handle(0, Input::Propose(vec![proposal(0, 10)]));
@@ -82,13 +82,13 @@ fn an_idle_group_promotes_a_learner_whose_snapshot_is_installed_before_it_is_rep
         let send = room.events.extract_if(.., is_send).next();
         if let Some((k, Action::Snapshot(SnapshotAction::Send { to, id, message }))) = send {
             room.handle(3, Input::Snapshot(SnapshotInput::Staged(*message)));
-            room.carry(|| Fate::Arrives);
+            room.run_snapshot_actions(|| TransferOutcome::Arrives);
             room.tick(4);
             let staged = true;
             room.handle(k, Input::Snapshot(SnapshotInput::Sent { to, id, staged }));
             sent += 1;
         }
-        room.carry(|| Fate::Arrives);
+        room.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert_eq!(sent, 1);
     assert!(room.groups[0].members().voters.contains(&4));

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::{MailboxProviderSpec, PacingSpec, ReplyAction, ReplyRuleSpec, TenantPacingSpec};
 use crate::document::{PacingBody, ProviderBody, ReplyRuleBody, TenantBody};
-use crate::encode::Check;
+use crate::encode::Validator;
 use crate::kind::Switch;
 use crate::pacing::Pacing;
 use crate::reply_rule::{CodePattern, parse_phrase};
@@ -31,13 +31,17 @@ const ALTERNATIVES_MAX: usize = 64;
 const PAUSE_SECONDS_MAX: u32 = 86_400;
 
 /// What `spec` changes of the built-in providers and rules. Its faults are noted.
-pub(crate) fn pacing_body(check: &mut Check, spec: &PacingSpec, built_in: &Pacing) -> PacingBody {
+pub(crate) fn pacing_body(
+    check: &mut Validator,
+    spec: &PacingSpec,
+    built_in: &Pacing,
+) -> PacingBody {
     let providers = spec.providers.iter().map(|one| one.name.as_str());
-    names(check, "providers", PROVIDERS_MAX, providers);
+    check_names(check, "providers", PROVIDERS_MAX, providers);
     let tenants = spec.tenants.iter().map(|one| one.name.as_str());
-    names(check, "tenants", TENANTS_MAX, tenants);
+    check_names(check, "tenants", TENANTS_MAX, tenants);
     let rules = spec.replies.iter().map(|one| one.name.as_str());
-    names(check, "replies", RULES_MAX, rules);
+    check_names(check, "replies", RULES_MAX, rules);
 
     let mut body = PacingBody {
         without_built_in_replies: spec.built_in_replies == Switch::Disabled,
@@ -77,8 +81,8 @@ fn provider_names(pacing: &Pacing) -> Vec<&str> {
 }
 
 /// Checks the length of a list, and that its entries have valid names that differ.
-fn names<'a>(
-    check: &mut Check,
+fn check_names<'a>(
+    check: &mut Validator,
     list: &str,
     max: usize,
     all: impl ExactSizeIterator<Item = &'a str>,
@@ -115,7 +119,7 @@ fn built_in_owners(spec: &PacingSpec, built_in: &Pacing) -> Owners {
 }
 
 fn provider(
-    check: &mut Check,
+    check: &mut Validator,
     field: &str,
     spec: &MailboxProviderSpec,
     owners: &mut Owners,
@@ -142,7 +146,7 @@ fn provider(
     ProviderBody {
         name: spec.name.clone(),
         mx,
-        limits: shared_limits::checked(check, &format!("{field}.limits"), &spec.limits),
+        limits: shared_limits::validate(check, &format!("{field}.limits"), &spec.limits),
         messages_per_connection: spec.messages_per_connection.unwrap_or_default(),
     }
 }
@@ -155,17 +159,17 @@ fn parse_suffix(text: &str) -> Result<String, String> {
     })
 }
 
-fn tenant(check: &mut Check, field: &str, spec: &TenantPacingSpec) -> TenantBody {
+fn tenant(check: &mut Validator, field: &str, spec: &TenantPacingSpec) -> TenantBody {
     let weight = bounded(spec.weight, 1, WEIGHT_MAX);
     check.value(&format!("{field}.weight"), weight);
     TenantBody {
         name: spec.name.clone(),
         weight: spec.weight,
-        limits: shared_limits::checked(check, &format!("{field}.limits"), &spec.limits),
+        limits: shared_limits::validate(check, &format!("{field}.limits"), &spec.limits),
     }
 }
 
-fn rule(check: &mut Check, field: &str, spec: &ReplyRuleSpec, known: &[&str]) -> ReplyRuleBody {
+fn rule(check: &mut Validator, field: &str, spec: &ReplyRuleSpec, known: &[&str]) -> ReplyRuleBody {
     let under = |name: &str| format!("{field}.{name}");
     if let Some(name) = spec.provider.as_deref()
         && !known.contains(&name)
@@ -177,14 +181,14 @@ fn rule(check: &mut Check, field: &str, spec: &ReplyRuleSpec, known: &[&str]) ->
         check.fault(under("provider"), text);
     }
     let codes = check.each(&under("codes"), CODES_MAX, &spec.codes, |text| {
-        CodePattern::of_reply_code(text)
+        CodePattern::parse_reply_code(text)
     });
     let field_of_enhanced = under("enhanced");
     let enhanced = check.each(
         &field_of_enhanced,
         ALTERNATIVES_MAX,
         &spec.enhanced,
-        |text| CodePattern::of_enhanced_code(text),
+        |text| CodePattern::parse_enhanced_code(text),
     );
     let has_a_code = |one: &CodePattern| codes.iter().any(|code| code.shares_class_with(one));
     if !codes.is_empty() && !enhanced.is_empty() && !enhanced.iter().any(has_a_code) {
